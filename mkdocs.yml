@@ -42,6 +42,7 @@ nav:
           - Train a large model: guides/large-models.md
           - Export a script's model: guides/export.md
           - Train on a GPU: guides/gpus.md
+          - Train on several machines: guides/machines.md
           - Run a Flower app: guides/flower.md
           - Run jobs from Python or a notebook: guides/notebook.md
           - Evaluate a model during training: guides/evaluation.md
@@ -80,6 +81,7 @@ nav:
       - Python API: reference/api.md
       - Command line: reference/cli.md
       - Job fields: reference/job.md
+      - Parameters, arguments and variables: reference/parameters.md
       - Option compatibility: reference/compatibility.md
       - Project templates: reference/templates.md
       - Client state and tensor roles: reference/client-state.md

@@ -9,9 +9,9 @@ spec:
   task:
     entrypoint: fedcore.tasks.mnist:task
     parameters:
-      learningRate: "0.05"
-      momentum: "0.5"
-      batchSize: "32"
+      learningRate: 0.05
+      momentum: 0.5
+      batchSize: 32
       partition: random        # or iid; or dirichlet(0.5) or shards(2), which give each worker mostly a few of the digits
   workload:
     epochs: 2

@@ -9,9 +9,9 @@ spec:
   task:
     entrypoint: fedcore.tasks.mnist:task
     parameters:
-      learningRate: "0.5"      # clipped gradients are small, so steps can be large
-      momentum: "0.5"
-      batchSize: "128"         # the noise is divided by the batch size
+      learningRate: 0.5      # clipped gradients are small, so steps can be large
+      momentum: 0.5
+      batchSize: 128         # the noise is divided by the batch size
       partition: iid           # each image belongs to one worker only
   privacy:
     epsilon: 3

@@ -12,7 +12,8 @@ import torch
 from torch import nn
 
 from fedcore.tasks import TorchTask
-from fedcore.tasks.mnist.settings import load_shares, read_settings
+from fedcore.tasks.mnist.settings import MnistSettings, load_shares
+from fedcore.tasks.parameters import parse_parameters
 
 if TYPE_CHECKING:
     from fedcore.tasks import Context
@@ -25,7 +26,7 @@ _PASSAGE_TOKENS = 32
 
 def batch_norm(context: Context) -> TorchTask:
     """Classify digits with two convolutions, each followed by BatchNorm."""
-    settings = read_settings(context, learning_rate=0.05, momentum=0.5)
+    settings = parse_parameters(MnistSettings, context.parameters)
     train, validation = load_shares(context, settings)
     return TorchTask(
         module=_batch_norm_network,

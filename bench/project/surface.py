@@ -61,8 +61,8 @@ def _count_commands() -> dict[str, int]:
     counts a flag once for each command that has it, and ``flag_names`` only once.
     """
     program: Any = get_command(app)
-    program.commands["coordinator"] = get_command(coordinator_app())
-    program.commands["worker"] = get_command(worker_app())
+    program.commands["coordinator --job"] = get_command(coordinator_app())
+    program.commands["worker --coordinator"] = get_command(worker_app())
     commands = list(_visible_commands(program))
     shared = {command.callback for command in app.registered_commands}
     if any(command.callback not in shared for command in build_plugin().registered_commands):

@@ -358,11 +358,11 @@ boards:
             queries:
               round: max(fedcore_round_remaining_seconds{<job>} or last_over_time(fedcore_round_remaining_seconds{<job>}[$__range]) <ended>) or <unknown>
               job: max(fedcore_run_remaining_seconds{<job>} or last_over_time(fedcore_run_remaining_seconds{<job>}[$__range]) <ended>) or <unknown>
-          - title: Live above required
+          - title: Workers to spare
             style: number
             width: 4
             description: >-
-              Number of live workers above the required number. Good: 1 or more. At 0, the loss of another worker breaks the quorum. A
+              Number of workers that the job could still lose without losing its quorum. Good: 1 or more. At 0, the loss of another worker breaks the quorum. A
               finished job shows its last value.
             defaults:
               decimals: 0
@@ -385,6 +385,44 @@ boards:
               best: max(last_over_time(fedcore_eval_best_metric{<job>}[$__range]) <newest>)
       - height: 8
         panels:
+          - title: Learning curve
+            style: lines
+            description: >-
+              The main metric (evaluation.metric) of the global model; without an evaluation, the training loss. Good: it improves and levels
+              off. The row Model has all other metrics.
+            defaults: {min: null, decimals: 3}
+            queries:
+              "{{metric}}": >-
+                max by (metric) (fedcore_eval_main_metric{<job>})
+                or on () label_replace(max(fedcore_train_loss{<job>}), "metric", "training loss", "", "")
+          - title: Quorum
+            style: lines
+            description: >-
+              The workers that were asked to train in each round, and those that answered in time. Good: the answers stay above the dashed line and
+              close to the requests. The gap between them is the number of stragglers. Restarted: workers whose new process has joined within the
+              window.
+            defaults: {decimals: 0, custom: {lineInterpolation: stepAfter}}
+            colors: {in the job: "#8e8e8e", asked to train: blue, answered in time: green, restarted: orange}
+            overrides:
+              needed: {color: red, custom.lineStyle: {fill: dash, dash: [8, 6]}, custom.fillOpacity: 0, custom.lineWidth: 2}
+            queries:
+              in the job: max(fedcore_declared_workers{<job>})
+              asked to train: max(fedcore_last_round_participants{<job>})
+              answered in time: max(fedcore_last_round_accepted_updates{<job>})
+              needed: max(fedcore_quorum_required_updates{<job>})
+              restarted: round(sum(increase(fedcore_worker_registrations_total{<job>, kind="restart"}[$window])))
+      - height: 7
+        panels:
+          - title: Slowest workers, time per epoch
+            style: bars
+            description: >-
+              Each worker's last round trip, divided by the epochs that it was given, for the five slowest. Good: similar bars. A long one
+              holds up the rounds, unless the policy balanced gives that worker less work.
+            defaults: {unit: s, decimals: 2}
+            queries:
+              "{{worker}}": >-
+                sort_desc(topk(5, max by (worker) (last_over_time((fedcore_worker_last_round_trip_seconds{<job>}
+                / (fedcore_worker_assigned_epochs{<job>} > 0))[$__range:$__interval]))))
           - title: Progress in the round
             style: table
             description: >-
@@ -399,61 +437,21 @@ boards:
                 max: 1
                 color: blue
                 custom.cellOptions: {type: gauge, mode: basic, valueDisplayMode: text}
-              Awaited:
+              Round waits for it:
                 mappings: [{type: value, options: {"0": {text: "no"}, "1": {text: "yes"}, "2": {text: "yes, lost", color: red}}}]
                 custom.cellOptions: {type: color-text}
-                custom.width: 110
+                custom.width: 160
               Worker: {custom.width: 150}
               Time left: {unit: s, custom.width: 120}
             labels: {worker: Worker}
             queries:
               Progress: max by (worker) (fedcore_worker_progress_ratio{<job>} or last_over_time(fedcore_worker_progress_ratio{<job>}[$__range]) <ended>)
-              Awaited: >-
+              Round waits for it: >-
                 2 * max by (worker) (fedcore_worker_awaited{<job>} == 1 unless on (worker) fedcore_worker_up{<job>} == 1)
                 or max by (worker) (fedcore_worker_awaited{<job>} or 0 * last_over_time(fedcore_worker_awaited{<job>}[$__range]) <ended>)
               Time left: >-
                 max by (worker) (fedcore_worker_remaining_seconds{<job>} or 0 * last_over_time(fedcore_worker_remaining_seconds{<job>}[$__range])
                 <ended>)
-          - title: Quorum
-            style: lines
-            description: >-
-              Participants and accepted updates at the end of each round. Good: accepted updates stay above the dashed line and close to the
-              participants. The gap between them is the number of stragglers. Restarted: workers whose new process has joined within the
-              window.
-            defaults: {decimals: 0, custom: {lineInterpolation: stepAfter}}
-            colors: {declared: "#8e8e8e", participants: blue, accepted: green, restarted: orange}
-            overrides:
-              required: {color: red, custom.lineStyle: {fill: dash, dash: [8, 6]}, custom.fillOpacity: 0, custom.lineWidth: 2}
-            queries:
-              declared: max(fedcore_declared_workers{<job>})
-              participants: max(fedcore_last_round_participants{<job>})
-              accepted: max(fedcore_last_round_accepted_updates{<job>})
-              required: max(fedcore_quorum_required_updates{<job>})
-              restarted: round(sum(increase(fedcore_worker_registrations_total{<job>, kind="restart"}[$window])))
-      - height: 8
-        panels:
-          - title: Round duration
-            style: lines
-            description: >-
-              Exact duration of the last closed round, the median of the last five, and the age of the open round. Good: steady. If the
-              open round rises far above the others, it is held up.
-            defaults: {unit: s, custom: {lineInterpolation: stepAfter}}
-            colors: {last: green, usual: blue}
-            overrides:
-              open: {color: "#8e8e8e", custom.lineWidth: 1, custom.lineInterpolation: linear}
-            queries:
-              last: max(fedcore_last_round_duration_seconds{<job>})
-              usual: max(fedcore_usual_round_duration_seconds{<job>})
-              open: max(timestamp(fedcore_round_start_timestamp_seconds{<job>}) - (fedcore_round_start_timestamp_seconds{<job>} > 0))
-          - title: Worker round trip
-            style: lines
-            description: >-
-              Exact time from sending a task to receiving its update, by each worker's last one: download, training and upload. Good: the
-              slowest is close to the median. If it is much higher, there are stragglers.
-            defaults: {unit: s, custom: {lineInterpolation: stepAfter}}
-            colors: {fastest: blue, median: green, slowest: orange}
-            queries:
-              "{{rank}}": max by (rank) (fedcore_last_round_trip_seconds{<job>})
     collapsed:
       Model:
         - height: 8
@@ -526,6 +524,30 @@ boards:
               queries:
                 "": >-
                   sum(rate(fedcore_updates_total{<job>, result="stale"}[$__range])) / (sum(rate(fedcore_updates_total{<job>}[$__range])) > 0)
+        - height: 8
+          panels:
+            - title: Round duration
+              style: lines
+              description: >-
+                Exact duration of the last closed round, the median of the last five, and the age of the open round. Good: steady. If the
+                open round rises far above the others, it is held up.
+              defaults: {unit: s, custom: {lineInterpolation: stepAfter}}
+              colors: {last: green, usual: blue}
+              overrides:
+                open: {color: "#8e8e8e", custom.lineWidth: 1, custom.lineInterpolation: linear}
+              queries:
+                last: max(fedcore_last_round_duration_seconds{<job>})
+                usual: max(fedcore_usual_round_duration_seconds{<job>})
+                open: max(timestamp(fedcore_round_start_timestamp_seconds{<job>}) - (fedcore_round_start_timestamp_seconds{<job>} > 0))
+            - title: Worker round trip
+              style: lines
+              description: >-
+                Exact time from sending a task to receiving its update, by each worker's last one: download, training and upload. Good: the
+                slowest is close to the median. If it is much higher, there are stragglers.
+              defaults: {unit: s, custom: {lineInterpolation: stepAfter}}
+              colors: {fastest: blue, median: green, slowest: orange}
+              queries:
+                "{{rank}}": max by (rank) (fedcore_last_round_trip_seconds{<job>})
         - height: 8
           panels:
             - title: Round time breakdown

@@ -27,15 +27,21 @@ An option that cannot take effect at the chosen place is refused; its descriptio
 
 """  # noqa: E501
 
+BARE_PROCESSES = """\
+## Bare processes
+
+With `--job` or `--coordinator` in place of a project, these two commands start only the process.
+Pods do that. You need it for
+[certificates of your own, or workers in other languages](protocol.md#authentication).
+
+"""
+
 
 def programs() -> dict[str, TyperGroup]:
     """Return both programs by name, including the commands that ``fedcore`` builds only when they
     run.
     """
     fedcore = get_command(fedcore_app)
-    for name, app in {"coordinator": coordinator_app(), "worker": worker_app()}.items():
-        fedcore.commands[name] = get_command(app)
-        fedcore.commands[name].name = name
     return {"fedcore": fedcore, "kubectl fedjob": get_command(build_fedjob())}
 
 
@@ -45,6 +51,14 @@ def page() -> str:
     context = typer.Context(program, obj={MARKUP_MODE_KEY: "rich"})
     _prepare(program, context)
     text = HEADER + get_docs_for_click(obj=program, ctx=context, indent=1, name="fedcore")
+    text += BARE_PROCESSES
+    for name, app in {"coordinator": coordinator_app(), "worker": worker_app()}.items():
+        command = get_command(app)
+        _prepare(command, context)
+        title = f"The {name}'s process"
+        text += get_docs_for_click(
+            obj=command, ctx=context, indent=2, name=f"fedcore {name}", title=title
+        )
     # Python types, and needless escapes.
     text = re.sub(r" <[^`\n]+>`:", "`:", text).replace("&#x27;", "'").replace("&quot;", '"')
     return text.replace("```console\n$ ", "```text\n").rstrip() + "\n"

@@ -11,4 +11,4 @@ spec:
   quorum: {percent: 100}
   task:
     entrypoint: task:task
-    parameters: {learningRate: "0.001"}
+    parameters: {learningRate: 0.001}

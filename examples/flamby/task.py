@@ -4,12 +4,13 @@ FEDCORE_DATA names a folder with the four files of the UCI Heart Disease dataset
 processed.cleveland.data. See docs/guides/sweeps.md.
 """
 
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 import torch
 
-from fedcore.tasks import Parameters, TorchTask
+from fedcore.tasks import TorchTask, parse_parameters
 
 SITES = ("cleveland", "hungarian", "switzerland", "va")
 NUMERIC = [0, 1, 3, 4, 5, 7, 8, 9]
@@ -32,12 +33,15 @@ def read_site(folder, site):
     return np.hstack([table[:, NUMERIC], *dummies]), table[:, -1] > 0
 
 
+@dataclass
+class Settings:
+    learning_rate: float = 0.001
+
+
 def task(context):
     from sklearn.model_selection import train_test_split  # slow, and only workers need it
 
-    parameters = Parameters(context.parameters)
-    rate = parameters.number("learningRate", 0.001, above=0)
-    parameters.finish()
+    rate = parse_parameters(Settings, context.parameters).learning_rate
 
     site = SITES[context.index]
     features, labels = read_site(context.data_dir or Path(), site)

@@ -10,7 +10,7 @@ spec:
     entrypoint: task:task
     parameters:
       partition: iid
-      learningRate: "0.1"
+      learningRate: 0.1
       dataset: full            # from FEDCORE_DATA, or downloaded by torchvision
   workload:
     epochs: 1

@@ -2,7 +2,9 @@
 parameters, trained by plain SGD.
 """
 
+from dataclasses import dataclass
 from itertools import pairwise
+from typing import Literal
 
 import numpy as np
 
@@ -10,11 +12,11 @@ from fedcore.tasks import (
     Batches,
     Context,
     Evaluated,
-    Parameters,
     Trained,
     Weights,
     Work,
     checked_by,
+    parse_parameters,
     parse_partition,
 )
 from fedcore.tasks.mnist import load_mnist
@@ -23,16 +25,23 @@ SIZES = (784, 200, 200, 10)
 LAYERS = range(len(SIZES) - 1)
 
 
+@dataclass
+class Settings:
+    learning_rate: float = 0.1
+    batch_size: int = 10
+    partition: str = "iid"
+    dataset: Literal["full", "shipped"] = "full"
+
+
 class TwoNN:
     def __init__(self, context: Context) -> None:
-        parameters = Parameters(context.parameters)
-        self.learning_rate = parameters.number("learningRate", 0.1, above=0)
-        self.batch_size = parameters.integer("batchSize", 10, at_least=1)
-        partition = parse_partition(parameters.text("partition", "iid"))
-        dataset = parameters.choice("dataset", "full", ("full", "shipped"))
-        parameters.finish()
+        settings = parse_parameters(Settings, context.parameters)
+        self.learning_rate = settings.learning_rate
+        self.batch_size = settings.batch_size
+        partition = parse_partition(settings.partition)
 
-        mnist = load_mnist(dataset, context.data_dir)  # cached, so simulated clients share it
+        # It is cached, so simulated clients share it.
+        mnist = load_mnist(settings.dataset, context.data_dir)
         self.is_test_set = context.evaluate_only
         if self.is_test_set:
             digits = mnist.test

@@ -31,7 +31,7 @@ def option_of(algorithm: Algorithm) -> Option:
         (algorithm.name,),
         needs={Capability.EACH_UPDATE},
         removes={
-            Capability.SUM: f"{algorithm.name} compares the updates with each other",
-            Capability.PARTIAL_WORK: f"{algorithm.name} ignores weights",
+            Capability.SUM: f"{algorithm.name} needs single updates, not their sum",
+            Capability.PARTIAL_WORK: f"{algorithm.name} cannot weight updates that had less work",
         },
     )

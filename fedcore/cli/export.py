@@ -12,13 +12,16 @@ from typing import TYPE_CHECKING
 
 import typer
 
+from fedcore._util.files.data_path import data_of_worker
 from fedcore._util.files.project import is_tool_folder
 from fedcore._util.text import first_names, printable
 from fedcore.cli.finished_model import REFUSALS, locate_model, refuse
 from fedcore.extension import find_extension
 from fedcore.integrations.scripts.export.run import export_script
 from fedcore.jobs.evaluation_project import find_code
+from fedcore.jobs.local.environment import worker_variables
 from fedcore.protocol.run_files import EVENTS, JOB, SITE_REPORT
+from fedcore.runs.model_files import describe_loading
 from fedcore.shipping.errors import ProjectError
 from fedcore.spec.loading import load_job
 
@@ -67,9 +70,7 @@ def _export_table_model(model: Path, folder: Path, options: ScriptOptions) -> No
         )
     extension = find_extension()
     if extension is None:
-        raise ValueError(
-            f"only the model of a script can be exported; {model} has the weights of a task"
-        )
+        raise ValueError(f"a task's model needs no export; {describe_loading(model)}")
     extension.export_table_model(model, folder)
     names = ", ".join(sorted(path.name for path in folder.iterdir()))
     print(f"created {folder}: {names}")
@@ -85,7 +86,7 @@ def _export_with_script(
         raise ValueError(f"{folder} exists and is not an empty folder; choose another name")
     # A script may also read this variable itself.
     data = options.data or os.environ.get("FEDCORE_DATA")
-    data_path = Path(data).absolute() if data else None
+    data_path = data_of_worker(Path(data).absolute(), 0) if data else None
     if data_path is not None:
         os.environ["FEDCORE_DATA"] = str(data_path)
 
@@ -97,6 +98,7 @@ def _export_with_script(
         if not options.is_confirmed and not _is_own(project / name, model, options.project):
             _ask(project / name, job)
         print(printable(f"running {name} without training, in a temporary copy"), file=sys.stderr)
+        os.environ.update(worker_variables(job.spec))
         result = export_script(job.spec, project, model, data_path, folder)
 
     print(printable(f"created {folder}: {first_names(result.files, _MAX_FILES)}"))

@@ -18,7 +18,7 @@ from fedcore.cli.error_output import fail
 from fedcore.extension import find_extension
 from fedcore.version import RELEASE
 
-DEFAULT = "numpy"
+DEFAULT = "pytorch"
 TRAINERS_HINT = (
     "A Hugging Face, Lightning or Keras script needs no template. Add `import fedcore`, and call "
     "`fedcore.federate(trainer)`, or in Keras `fedcore.federate(model)`, before it trains. See "
@@ -40,7 +40,7 @@ def templates() -> dict[str, str]:
     """Return each template's description by name, with the default template first."""
     folders = find_templates().values()
     # The code describes a template. One with a built-in task has only its job file.
-    files = [min(folder.glob("*.py"), default=folder / "job.yaml") for folder in folders]
+    files = [_find_main_file(folder) for folder in folders]
     return {path.parent.name: _description(path) for path in files}
 
 
@@ -51,6 +51,11 @@ def find_templates() -> dict[str, Path]:
     if extension is not None:
         jobs += sorted(extension.templates.glob("*/job.yaml"))
     return {job.parent.name: job.parent for job in jobs}
+
+
+def _find_main_file(folder: Path) -> Path:
+    files = (folder / name for name in ("train.py", "task.py", "job.yaml"))
+    return next(file for file in files if file.exists())
 
 
 def _description(file: Path) -> str:
@@ -106,12 +111,21 @@ def init(path: str, directory: Path, template: str = DEFAULT) -> int:
         return fail(f"cannot write the project {project}: {error.strerror or error}", 1)
 
     print(f"created {project}: {', '.join(files)}")
-    command = shlex.join(["fedcore", "run", str(project / "job.yaml")])
+    _print_next_steps(project, template, files)
+    return 0
+
+
+def _print_next_steps(project: Path, template: str, files: dict[str, str]) -> None:
+    command = shlex.join(["fedcore", "run", str(project)])
+    installation = ""
     if _missing(files.get("requirements.txt", "")):
         requirements = shlex.quote(str(project / "requirements.txt"))
-        command = f"pip install -r {requirements} && {command}"
-    print(f"next: {command}")
-    return 0
+        installation = f"pip install -r {requirements} && "
+        if template == DEFAULT:
+            print("note: this project needs PyTorch; for one that does not, use -t numpy")
+    if template == DEFAULT:
+        print(f"with a folder of images for each worker: {command} --data 'hospitals/*'")
+    print(f"next: {installation}{command}")
 
 
 def _files(name: str, template: str) -> dict[str, str]:
@@ -127,8 +141,11 @@ def _files(name: str, template: str) -> dict[str, str]:
     # Add the files that all projects have.
     requirements = files.get("requirements.txt", "").splitlines()
     values = {"name": name, "version": RELEASE, "dependencies": json.dumps(requirements)}
+    own_readme = files.get("README.md")
     for path in sorted((_FOLDER / "common").iterdir()):
         files[path.stem] = Template(path.read_text(encoding="utf-8")).substitute(values)
+    if own_readme is not None:  # it continues the common one
+        files["README.md"] += f"\n{own_readme}"
 
     # They are written for a task.py without packages or tables. Adapt them to this template.
     dockerfile = files["Dockerfile"]
@@ -136,7 +153,7 @@ def _files(name: str, template: str) -> dict[str, str]:
     if requirements:
         dockerfile = re.sub(r"(?m)^# (?=USER|COPY|RUN)", "", dockerfile)  # uncomment pip's lines
     if "train.py" in files:  # a script
-        dockerfile = dockerfile.replace("task.py", "train.py")
+        dockerfile = dockerfile.replace("COPY task.py", "COPY *.py").replace("task.py", "train.py")
         readme = readme.replace("task.py", "train.py")
     elif "task.py" not in files:  # a built-in task, which reads tables
         dockerfile = dockerfile.replace("task.py needs", "the task needs")

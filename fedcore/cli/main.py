@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar
 import typer
 
 from fedcore._util.installation import INSTALL_STUDIES
-from fedcore.cli.commands import advanced, experiments, inspection, models, train
+from fedcore.cli.commands import advanced, experiments, inspection, machines, models, train
 from fedcore.cli.error_output import fail
 from fedcore.cli.hints import HintingGroup
 from fedcore.extension import find_extension
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 _EXAMPLES = (
     "Try the demo: [bold]fedcore run[/bold]\n\n"
     "Start a project: [bold]fedcore init my-project && fedcore run my-project[/bold]\n\n"
+    "Use your images: [bold]fedcore run my-project --data 'hospitals/*'[/bold]\n\n"
     "Run it on Kubernetes: [bold]fedcore run my-project --on kubernetes[/bold]"
 )
 
@@ -34,7 +35,8 @@ class _FedcoreGroup(HintingGroup):
         "Train": ("init", "validate", "run", "sweep", "stop", "resume"),
         "Inspect": ("list", "watch", "why", "logs", "report", "privacy"),
         "Use a model": ("evaluate", "export"),
-        "Advanced": ("coordinator", "worker", "token", "crd"),
+        "Train on several machines": ("coordinator", "worker"),
+        "Advanced": ("token", "crd"),
     }
 
 
@@ -76,7 +78,7 @@ def _declare_version(
 def _build_core() -> typer.Typer:
     summary = "Federated learning on this computer or on Kubernetes, from the same job file."
     program = create_app("fedcore", _FedcoreGroup, summary, _EXAMPLES)
-    for section in (train, experiments, inspection, models, advanced):
+    for section in (train, experiments, inspection, models, machines, advanced):
         program.registered_commands += section.app.registered_commands
     return program
 

@@ -1,4 +1,4 @@
-"""``fedcore coordinator`` and ``fedcore worker``, with options generated from `ProcessOptions`."""
+"""The bare processes of a coordinator and a worker, with options from `ProcessOptions`."""
 
 from __future__ import annotations
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import sys
 from dataclasses import asdict
 from importlib.util import find_spec
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
 
     from fedcore._util.process.launcher import Launcher
     from fedcore.jobs.local.plan import RunOptions
+    from fedcore.jobs.local.runner import Plan
     from fedcore.runs.summary import RunSummary
 
 _DEMOS = Path(__file__).with_name("demos")
@@ -65,6 +67,8 @@ def run_here(
     try:
         with open_plan(file, job_dir, options, launcher, messenger) as plan:
             run_dir = plan.directory.path
+            if options.address is not None:
+                _invite_workers(plan, options.address, path or Path())
             answer_starter(run_dir=str(run_dir))
             with open_view(plan.job, view_options, str(run_dir)) as view:
                 summary = run_job(plan, view, launcher)
@@ -77,6 +81,23 @@ def run_here(
     exit_code = print_end(job, summary, *next_commands, as_json=as_json)
     check_result(run_dir)
     return exit_code
+
+
+def _invite_workers(plan: Plan, host: str, project: Path) -> None:
+    """Write the workers' join strings, and print the command for each machine."""
+    from fedcore.jobs.machines.credentials import write_join_files
+
+    files = write_join_files(plan.directory.path, plan.job, host, plan.port)
+    # A join string is a secret. Output that goes to no terminal may end up in a log.
+    shows_secrets = sys.stdout.isatty()
+    if shows_secrets:
+        print("Copy the project to each machine, and start its worker there:")
+    else:
+        print("Copy the project and one of these files to each machine, and start its worker:")
+    for index, file in enumerate(files):
+        join = file.read_text().strip() if shows_secrets else short(file)
+        command = shlex.join(["fedcore", "worker", str(project), "--join", join])
+        print(f"  worker {index}:  {command} --data DATA", flush=True)
 
 
 def _choose_demo(view_options: ViewOptions) -> Path:

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count
 from fedcore.cli.error_output import fail
 from fedcore.extension import extension_for
+from fedcore.jobs.local.environment import data_directory, worker_variables
 from fedcore.jobs.local.job_files import find_job_file, read_project
-from fedcore.jobs.local.validation import check_draft_and_entrypoint, data_directory
+from fedcore.jobs.local.validation import check_draft_and_entrypoint
 from fedcore.spec.loading import InvalidJobError, resolved_yaml
+from fedcore.spec.pod_checks import find_lost_state
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -53,11 +56,21 @@ def validate(
         print(f"{path}: valid", *disclosure, sep="\n  ", file=stream)
         if extension is not None:
             _warn_of_max_norm(job)
+        _warn_of_lost_state(job)
         if resolved:
             if len(paths) > 1:
                 print("---")
             print(resolved_yaml(draft, job), end="")
     return exit_code
+
+
+def _warn_of_lost_state(job: FederatedJob) -> None:
+    """Say what only a cluster would refuse, if the job has settings for a cluster."""
+    workers = job.spec.workers
+    settings = (job.spec.profile, workers.image, workers.resources, workers.template, workers.data)
+    if any(settings) or job.spec.coordinator.checkpoint.ephemeral:
+        for problem in find_lost_state(job.spec):
+            print(f"warning: a cluster refuses this job: {problem}", file=sys.stderr)
 
 
 def _warn_of_max_norm(job: FederatedJob) -> None:
@@ -70,7 +83,8 @@ def _warn_of_max_norm(job: FederatedJob) -> None:
 
 
 def _try_task(job: FederatedJob, job_dir: Path) -> bool:
+    os.environ.update(worker_variables(job.spec))
     # Only a trial needs the worker, which is slow to import.
     from fedcore.worker.trial import try_task
 
-    return try_task(job.spec, job_dir, data_directory())
+    return try_task(job.spec, job_dir, data_directory(job.spec))

@@ -8,6 +8,7 @@ from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, Field, model_validator
 
+from fedcore._util.files.data_path import data_of_worker
 from fedcore._util.process.options import ProcessOptions, is_loopback
 from fedcore.client.transport.proxy import find_proxy
 from fedcore.protocol.messages import DEFAULT_DELTA
@@ -90,6 +91,9 @@ class WorkerOptions(_Safeguards):
             "coordinator_key",
             "finish_only",
             "must_read_data",
+            "fingerprint",
+            "code",
+            "place_seconds",
         }
     )
 
@@ -127,11 +131,18 @@ class WorkerOptions(_Safeguards):
     ca_file: Path | None = None
     """CA certificates to trust for https instead of the system's. They are reloaded after a
     verification failure."""
+    fingerprint: str = Field("", pattern="^([0-9a-f]{64})?$")
+    """SHA-256 of the only certificate to trust, instead of any certificate authority."""
+    code: str = ""
+    """Identifies the project's code, so that the coordinator can compare it with its own."""
+    place_seconds: float = Field(80.0, ge=0)
+    """How long to wait while another process is this worker. After a restart, that is the previous
+    process, until the coordinator has missed three of its heartbeats."""
     insecure: bool = False
     """Send the token and weights to another machine without TLS. Anyone on the network path can
     read and modify them."""
     data_dir: Path | None = None
-    """Directory with the dataset, passed to the task."""
+    """Folder or file with this worker's data. {index} is replaced by the worker's index."""
     must_read_data: bool = False
     """For fedcore evaluate: refuse a task that evaluates without asking for that directory."""
     state_dir: Path | None = None
@@ -233,6 +244,11 @@ class WorkerOptions(_Safeguards):
         if self._dataset is None or self._dataset.person is None:
             return True
         return self._check_rows is not None and self._check_rows(context)
+
+    def find_data(self, index: int) -> Path | None:
+        """Return the path of the data for the task with this index."""
+        # The index comes from the coordinator, which must not choose among a site's folders.
+        return self.data_dir if self.belongs_to_site else data_of_worker(self.data_dir, index)
 
     @property
     def belongs_to_site(self) -> bool:

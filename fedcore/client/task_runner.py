@@ -47,7 +47,7 @@ from fedcore.protocol.messages import MAX_REASON_CHARS, MAX_SAMPLES, Order, Orde
 from fedcore.tasks.batches import scale_steps
 from fedcore.tasks.checkpoints import Checkpoints
 from fedcore.tasks.client_methods import call_method, find_methods, prefer_in_place
-from fedcore.tasks.context import Context, context_arguments, creating_task
+from fedcore.tasks.context import HOW_TO_GIVE_DATA, Context, context_arguments, creating_task
 from fedcore.tasks.errors import (
     DeclinedError,
     InvalidParameterError,
@@ -158,7 +158,7 @@ class TaskRunner:
             "create", self._job_seed, self._task_index, secret=self._secret, is_setup=True
         )
         with self._user_code(CREATING_TASK), creating_task(context), seeding:
-            self._task = create_task(context)
+            self._task = _create(create_task, cast("_Context", context))
             profile = read_profile(self._task, trains=self._trains)
         self._context = cast("_Context", context)
         self._must_read_data = options.must_read_data
@@ -231,10 +231,11 @@ class TaskRunner:
         is_baseline: bool,
     ) -> Context:
         """Return the context that is passed to the user's task when it is created."""
+        arguments = context_arguments(welcome)
         return _Context(
-            **context_arguments(welcome),
+            **arguments,
             state=self.state,
-            data_dir=options.data_dir,
+            data_dir=options.find_data(arguments["index"]),
             job_dir=options.job_dir,
             is_baseline=is_baseline,
             state_dir=state_dir,
@@ -611,6 +612,20 @@ class TaskRunner:
             raise
         except BaseException as error:
             raise WorkerExitError(explain_failure(action, error, self._parameters)) from error
+
+
+def _create(create_task: Callable[[Context], Task], context: _Context) -> Task:
+    """Call an entrypoint, and explain its error if it has used a path of data that is None."""
+    try:
+        return create_task(context)
+    except (TypeError, AttributeError) as error:
+        has_no_data = context.has_shown_data_dir and context.data_dir is None
+        # Python names the type of the wrong value only in the text of its error.
+        if has_no_data and "NoneType" in str(error):
+            raise TaskRefusedError(
+                f"it reads context.data_dir, but this worker has no data; {HOW_TO_GIVE_DATA}"
+            ) from error
+        raise
 
 
 def _offers_partial_work(welcome: Welcome, profile: TaskProfile) -> bool:

@@ -97,9 +97,18 @@ class Api:
         is empty, any worker may join.
     sites : SiteService, optional
         Is told when a second process uses a site's key.
+    code : str, optional
+        Identifies the job's code. A worker that says it has other code is refused.
     """
 
-    def __init__(self, runtime: Runtime, token_key: str, sites: SiteService | None = None) -> None:
+    def __init__(
+        self,
+        runtime: Runtime,
+        token_key: str,
+        sites: SiteService | None = None,
+        code: str | None = None,
+    ) -> None:
+        self._code = code
         self._runtime = runtime
         self._sites = sites
         self._token_key = token_key
@@ -245,6 +254,7 @@ class Api:
         try:
             if self._token_key:
                 hello = _with_proven_identity(hello, identity)  # refuses a wrong token
+            self._check_code(hello)
             # Mark a site's token as used, because it is valid only once.
             if self._challenger is not None and hello.token.startswith(SITE):
                 self._challenger.accept(hello.token)
@@ -266,6 +276,14 @@ class Api:
         # replaced one whose upload still waits for its report.
         self._runtime.uploads.drop_unless(is_current=self.authenticate)
         return welcome | {"resumable_uploads": True}
+
+    def _check_code(self, hello: Hello) -> None:
+        if hello.code and self._code and hello.code != self._code:
+            raise RpcFaultError(
+                FaultCode.BAD_REQUEST,
+                f"the code of {hello.name} differs from the coordinator's; copy the project to its "
+                "machine again, or if you have edited the coordinator's, restart the coordinator",
+            )
 
     def _record_refused_registration(
         self, hello: Hello, identity: Identity | None, fault: RpcFaultError
@@ -717,7 +735,10 @@ def _version_note(hello: Hello) -> str:
 def _with_proven_identity(hello: Hello, identity: Identity | None) -> Hello:
     """Check a worker's claims against its token, which also supplies a missing index or attempt."""
     if identity is None:
-        raise RpcFaultError(FaultCode.UNAUTHORIZED, "the token is wrong")
+        raise RpcFaultError(
+            FaultCode.UNAUTHORIZED,
+            "the token is wrong: it is from another run, or has been changed; copy it again",
+        )
     for field in ("name", "index", "attempt"):
         claimed = getattr(hello, field)
         if field not in hello.model_fields_set or claimed is None:

@@ -211,7 +211,7 @@ class Coordinator:
             promises_results=options.results_seconds > 0,
         )
         self._sites = SitesOnDemand(self._runtime, create_sites)
-        api = Api(self._runtime, self._token_key, self._sites)
+        api = Api(self._runtime, self._token_key, self._sites, self._job_file.current.code)
         limits = Limits()
         routes = RpcEndpoint(api, limits).routes() + TransferEndpoint(api, limits).routes()
         if self._token_key:

@@ -115,6 +115,8 @@ class Members:
     workers."""
     _labels: dict[int, dict[str, str]] = field(default_factory=dict)
     """The named hashes in the most recent fingerprint at each index."""
+    _instances: dict[int, str] = field(default_factory=dict)
+    """The process that has last registered at each index, even if it has left."""
     _by_index: dict[int, Worker] = field(default_factory=dict)
     _by_session: dict[str, Worker] = field(default_factory=dict)
     _replaced: set[str] = field(default_factory=set)
@@ -269,11 +271,15 @@ class Members:
             return "new"
         if hello.attempt > last_attempt:
             return "restart"
+        # A worker that a person starts again has the same attempt, but is another process.
+        if self._instances.get(index, hello.instance) != hello.instance:
+            return "restart"
         return "reconnect"
 
     def _add(self, worker: Worker) -> None:
         """Give a worker its index, and remember which name and attempt it displaces."""
         index = worker.index
+        self._instances[index] = worker.instance
         last_attempt = self.attempts.get(index)
         last_name = self.names.get(index, worker.name)
         if last_attempt is not None and last_name != worker.name:
@@ -394,8 +400,11 @@ class Members:
         if holder is None or not holder.live:
             return None
         if holder.attempt == hello.attempt and holder.instance != hello.instance:
-            identity = f'"{holder.name}" (index {index}, attempt {holder.attempt})'
-            return Fault(FaultCode.NAME_IN_USE, f"another live process is {identity}")
+            return Fault(
+                FaultCode.NAME_IN_USE,
+                f"another process is running as {holder.name}; stop that process, or give this one "
+                "the join string or index of another worker",
+            )
         return None
 
 

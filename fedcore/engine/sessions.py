@@ -133,8 +133,9 @@ class Sessions:
         other_index, name = difference
         message = (
             f"{state.display_name(other_index)} and {state.display_name(worker.index)} differ in "
-            f'"{name}"; compare must_agree in their logs, and give all sites the same value, such '
-            "as the full list of classes, or fixed means for scaling"
+            f'"{name}", so their models cannot be averaged. If one lacks a class, give it an empty '
+            "folder for it, or give all workers the full list of classes. Each has logged its "
+            "value in a line with must_agree"
         )
         state.stop(EndRequest(EndReason.NON_RETRYABLE_EXIT, message))
 

@@ -22,12 +22,12 @@ SECURE_AGGREGATION = Option(
     ("required",),
     name="secure aggregation",
     needs_for_now={Capability.OWN_WORKER},
-    removes={Capability.EACH_UPDATE: "the coordinator sees only their sum"},
+    removes={Capability.EACH_UPDATE: "the coordinator sees only the sum of the updates"},
 )
 SIMULATION = Option(
     "simulation",
     removes={
-        Capability.OWN_WORKER: "a worker trains many clients",
+        Capability.OWN_WORKER: "a simulation trains many clients in one worker",
         Capability.PARTIAL_WORK: "a simulation does not model speed",
     },
 )
@@ -45,7 +45,7 @@ PRIVACY = Option(
     needs={Capability.TRAIN_ONLY},
     needs_for_now={Capability.PRIVATE_STEPS},
     removes={
-        Capability.EXACT_TRAINING: "the privacy budget does not cover that",
+        Capability.EXACT_TRAINING: "the privacy budget covers only the job's own noisy training",
         Capability.PARTIAL_WORK: "the noise is calibrated for the full work and the usual weights",
     },
 )
@@ -53,7 +53,7 @@ RECORD_PRIVACY = Option(
     "privacy.unit",
     ("record", "patient"),
     removes={
-        Capability.EXACT_METRICS: "those would reveal records",
+        Capability.EXACT_METRICS: "exact metrics would reveal records",
         Capability.OWN_STEPS: "FedCore has to add noise to each step",
     },
 )
@@ -84,14 +84,14 @@ REVEAL_METRICS = Option(
 STRATEGY = Option(
     "strategy",
     removes={
-        Capability.BUILT_IN_AGGREGATION: "a strategy does that itself",
+        Capability.BUILT_IN_AGGREGATION: "a strategy computes the next model itself",
     },
 )
 OTHER_METHODS = Option(
     "strategy.methods",
     name="strategy.methods other than train",
     removes={
-        Capability.TRAIN_ONLY: "other methods add no noise",
+        Capability.TRAIN_ONLY: "only train adds noise",
         Capability.ANY_WEIGHTS: "the statistics of other methods need the true weights",
     },
 )
@@ -99,8 +99,8 @@ OTHER_REPLIES = Option(
     "strategy.methods",
     name="a strategy that does more than train",
     removes={
-        Capability.DELTA: "such a strategy's replies may be anything",
-        Capability.TRAINED_MODELS: "such a strategy's replies may be anything",
+        Capability.DELTA: "such a strategy's replies need not be trained models",
+        Capability.TRAINED_MODELS: "such a strategy's replies need not be trained models",
     },
 )
 """Other methods show this in the job's spec. A request can also show it: by asking ``train`` for
@@ -197,13 +197,13 @@ class Conflict(NamedTuple):
     @property
     def reason(self) -> str:
         """Why the two cannot be combined."""
-        needs = "needs" if self.capability in self.option.needs else "currently needs"
-        return f"it {needs} {self.capability.value}, but {self.other.removes[self.capability]}"
+        return self.other.removes[self.capability]
 
     @property
     def refusal(self) -> str:
         """The two options, and why they cannot be combined."""
-        return f"{self.option} cannot be used with {self.other}: {self.reason}"
+        yet = "" if self.capability in self.option.needs else " yet"
+        return f"{self.option} cannot be used with {self.other}{yet}, because {self.reason}"
 
     @property
     def message(self) -> str:

@@ -189,6 +189,8 @@ class Hello(Message):
     sum_format: int = 1
     """The version of secure aggregation that the worker implements
     (`fedcore.protocol.cohort.SUM_FORMAT`)."""
+    code: str | None = Field(None, max_length=128)
+    """A digest of the project's code, if the worker has a copy of the coordinator's project."""
     totals: str | None = None
     """The sums across sites that it has got so far (`fedcore.protocol.sums.dump_totals`), for a
     coordinator that was restarted before it could store them."""

@@ -66,20 +66,34 @@ def classify_metric(
     return MetricSource.MEAN_OF_SITES if is_mean else MetricSource.POOLED
 
 
+SOURCE_PHRASES: dict[str, str] = {
+    MetricSource.STRATEGY: "computed by the strategy",
+    MetricSource.TEST_SET: "computed on the test set",
+    MetricSource.MEAN_OF_TEST_SITES: "averaged over the evaluators' test sets",
+    MetricSource.POOLED: "computed on all workers' validation data together",
+    MetricSource.MEAN_OF_SITES: "averaged over the workers' own values",
+    MetricSource.ALL_SITES: "from all workers",
+}
+"""Each source in words, for a place without a legend."""
+
+
 def metric_source(
     name: str,
     pooled: Collection[str] | None,
     evaluators: int,
     noisy: Collection[str] | None = None,
     server: Collection[str] | None = None,
+    *,
+    in_words: bool = False,
 ) -> str:
     """Say how a metric was computed, and add ``with noise`` if it is in ``noisy``.
 
-    See `classify_metric` for the other parameters.
+    The result is a short label, unless ``in_words``. See `classify_metric` for the rest.
     """
     source = classify_metric(name, pooled, evaluators, server)
+    text = SOURCE_PHRASES[source] if in_words else str(source)
     # Only the workers that train add noise, so metrics of the strategy or the test set have none.
     is_of_trainers = source is not MetricSource.STRATEGY and not is_test_metric(name, evaluators)
     if is_of_trainers and noisy and name in noisy:
-        return f"{source} with noise"
-    return str(source)
+        return f"{text} with noise"
+    return text

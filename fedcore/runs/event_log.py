@@ -19,6 +19,7 @@ from fedcore.protocol.events import (
     TaskSent,
     TaskSuperseded,
     UpdateReceived,
+    VersionEvaluated,
     current_time,
 )
 from fedcore.protocol.reasons import Result
@@ -241,8 +242,16 @@ class EventLog:
 
 
 def _log_to_stderr(event: Event) -> None:
-    """Log an event without its nested fields, such as metrics, which would make the line long."""
+    """Log an event without its nested fields, such as metrics, which would make the line long.
+
+    An evaluation keeps its main metric and its loss, which show whether the model learns.
+    """
     fields = {key: value for key, value in event.fields().items() if not isinstance(value, dict)}
+    if isinstance(event, VersionEvaluated):
+        shown = {event.main_metric, "loss"}
+        fields["metrics"] = ",".join(
+            f"{name}:{value:.6g}" for name, value in event.metrics.items() if name in shown
+        )
     log_event(event.event, **fields)
 
 

@@ -190,3 +190,9 @@ def _has_request(checkpoint: Path) -> bool:
         # A damaged file may claim any length.
         header = file.read(min(header_length, checkpoint.stat().st_size))
     return f'"{REQUEST}"'.encode() in header
+
+
+def describe_loading(model: Path | str) -> str:
+    """Return the advice on how to use a model's file without FedCore."""
+    code = f'model.load_state_dict(safetensors.torch.load_file("{model}"))'
+    return f"load it into your network with {code}"

@@ -410,6 +410,8 @@ class RunState:
     def _restarts_before(self, event: WorkerRegistered) -> int:
         """Return how often a worker has been restarted since its last registration."""
         new_attempts = max(event.attempt - self.attempts.get(event.worker, 1), 0)
+        if event.kind == "restart":  # without a supervisor, the attempt stays the same
+            new_attempts = max(new_attempts, 1)
         if self._registered_under.get(event.worker, 0) == event.resume:
             return new_attempts
         # Between two coordinators, the job may have been stopped, which skips attempt numbers.

@@ -11,6 +11,7 @@ from fedcore.spec import API_VERSION, KIND, FederatedJob, Spec, Status
 from fedcore.spec.federated_site import SITE_KIND, FederatedSite, SiteSpec, SiteStatus
 from fedcore.spec.federated_study import STUDY_KIND, FederatedStudy
 from fedcore.spec.field_schema import Schema, without_null
+from fedcore.spec.literals import KIND_KEYWORD
 from fedcore.spec.sections.study import StudySpec
 
 if TYPE_CHECKING:
@@ -37,6 +38,7 @@ _COPIED_KEYWORDS = (
 )
 """Keywords that are copied from JSON schema, in the order of the output. Others are translated or
 left out."""
+_ANY_VALUE_KEYWORD = "x-kubernetes-preserve-unknown-fields"
 _RULES_KEYWORD = "x-kubernetes-validations"
 _LIST_KEYS_KEYWORD = "x-kubernetes-list-map-keys"
 
@@ -63,6 +65,10 @@ class _Translator:
         # `source` has the field's own keywords, and those of the definition to which it refers.
         source = self._resolve(schema)
         result = {key: source[key] for key in _COPIED_KEYWORDS if key in source}
+        # A CRD cannot list several types, so the operator checks such a value.
+        if KIND_KEYWORD in source:
+            description = {key: result[key] for key in result.keys() & {"description"}}
+            return description | {_ANY_VALUE_KEYWORD: True}
 
         # An exclusive bound is a number in JSON schema, but a flag in OpenAPI 3.0.
         for bound, exclusive in ("minimum", "exclusiveMinimum"), ("maximum", "exclusiveMaximum"):
@@ -108,8 +114,9 @@ class _Translator:
     def _add_values(self, source: Schema, result: Schema) -> None:
         """Add the type of the values of a mapping with arbitrary keys."""
         values = source.get("additionalProperties", True)
-        if isinstance(values, bool):  # anything, as in a pod template
-            result["x-kubernetes-preserve-unknown-fields"] = True
+        # Anything, as in a pod template. Rules could not name a mapping of untyped values.
+        if isinstance(values, bool) or KIND_KEYWORD in values:
+            result[_ANY_VALUE_KEYWORD] = True
         else:
             result["additionalProperties"] = self.translate(values)
 
@@ -167,11 +174,11 @@ _AGE = _PrinterColumn("Age", "date", ".metadata.creationTimestamp")
 _JOB_COLUMNS = (
     _PrinterColumn("Phase", "string", ".status.phase"),
     _PrinterColumn("Round", "string", ".status.progress.display"),
-    _PrinterColumn("Workers", "string", ".status.workers.display"),
+    _PrinterColumn("Ready", "string", ".status.workers.display"),
     _PrinterColumn("Quorum", "string", '.status.conditions[?(@.type=="QuorumMet")].status'),
     _PrinterColumn("Metric", "string", ".status.progress.metricDisplay"),
-    _PrinterColumn("Best", "integer", ".status.progress.best.round"),
-    _PrinterColumn("Restarts", "integer", ".status.restarts"),
+    _PrinterColumn("Best-Round", "integer", ".status.progress.best.round"),
+    _PrinterColumn("Replaced-Pods", "integer", ".status.replacedPods"),
     _PrinterColumn("Reason", "string", ".status.reason"),
     _AGE,
     _PrinterColumn("Required", "integer", ".status.quorum.required", wide_only=True),
@@ -208,9 +215,10 @@ def definition(plural: str = JOBS) -> dict[str, Any]:
         # Helm and Flux consider an object without observedGeneration ready, and would not wait for
         # the operator's verdict.
         schema["properties"]["status"]["default"] = {"observedGeneration": 0}
-        return _definition(
-            KIND, plural, "fj", _JOB_COLUMNS, {"status": {}, "scale": _SCALE}, schema
-        )
+        subresources = {"status": {}, "scale": _SCALE}
+        manifest = _definition(KIND, plural, "fj", _JOB_COLUMNS, subresources, schema)
+        manifest["spec"]["names"]["categories"] = ["all"]  # for `kubectl get all`
+        return manifest
     if plural == STUDIES:
         schema = resource_schema(FederatedStudy, StudySpec, None)
         return _definition(STUDY_KIND, plural, "fstudy", _STUDY_COLUMNS, {}, schema)

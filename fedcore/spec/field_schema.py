@@ -8,6 +8,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from fedcore.spec import FederatedJob
+from fedcore.spec.literals import KIND_KEYWORD, PARAMETER
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -70,6 +71,13 @@ def is_text(path: FieldPath) -> bool:
     return at(path).get("type") == "string"
 
 
+def literal_kind(path: FieldPath) -> str | None:
+    """Return the kind of a field in `fedcore.spec.literals`, or of one around it, if any."""
+    while path and isinstance(path[-1], int) and not at(path):  # an item of a parameter's list
+        path = path[:-1]
+    return at(path).get(KIND_KEYWORD)
+
+
 def kind(schema: Schema) -> str:
     """Return the JSON type of a schema, empty if it allows any."""
     return str(schema.get("type", ""))
@@ -83,10 +91,10 @@ def allowed(schema: Schema) -> str:
     >>> allowed({"type": "integer", "minimum": 1, "maximum": 100})
     'a whole number from 1 to 100'
     """
-    if "const" in schema:
-        return str(schema["const"])
-    if "enum" in schema:
-        return ", ".join(schema["enum"])
+    if "const" in schema or "enum" in schema:
+        return ", ".join(map(str, schema.get("enum") or [schema["const"]]))
+    if KIND_KEYWORD in schema:
+        return _describe_literal(schema)
     match kind(schema):
         case "integer":
             description = f"a whole number{_describe_bounds(schema)}"
@@ -105,6 +113,13 @@ def allowed(schema: Schema) -> str:
         case _:
             description = "anything"
     return description
+
+
+def _describe_literal(schema: Schema) -> str:
+    text = f"text of at most {schema['maxLength']} characters"
+    if schema[KIND_KEYWORD] == PARAMETER:
+        return f"a number, true, false, {text}, or a list of these"
+    return f"a number, true, false, or {text}"
 
 
 def _describe_list(schema: Schema) -> str:

@@ -52,6 +52,8 @@ POD_FIELDS = (
     "spec.project",
     "spec.coordinator",
     "spec.workers.image",
+    "spec.workers.resources",
+    "spec.workers.env",
     "spec.workers.template",
 )
 """They decide what the pods look like, and may hold the cause of a failure. They can change while a

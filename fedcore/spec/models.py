@@ -121,11 +121,6 @@ def _add_spec_rules(schema: dict[str, Any], model: type[BaseModel]) -> None:
             f"{_EVALUATION_JOB} needs task.initialWeights, and has no rounds",
         ),
         rule(
-            "!has(self.task.script) || !has(self.task.script.args) || !self.task.script.args"
-            ".exists(word, word.contains(has(self.workload.steps) ? '{epochs}' : '{steps}'))",
-            _LENGTH_PLACEHOLDER,
-        ),
-        rule(
             "!has(self.strategy) || has(self.strategy.entrypoint) || has(self.task.analysis)",
             "a strategy needs an entrypoint",
         ),

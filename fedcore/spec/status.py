@@ -638,7 +638,9 @@ class Status(StatusModel):
     ending: Ending | None = None
     """The operator's request to the coordinator to end the job."""
     restarts: Count = 0
-    """Number of restarts of the coordinator and the workers."""
+    """Number of restarts of the coordinator and the workers after failures."""
+    replaced_pods: Count = 0
+    """Number of pods that were replaced, after a failure or a disruption."""
     result: ResultStatus | None = None
     """Result that the coordinator reported when the job ended."""
     delivery: DeliveryStatus | None = None

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+from pydantic import PositiveFloat  # noqa: TC002 - the annotations are read at run time
 
 from fedcore.protocol.strategy import CONTROL_PREFIX, GENERATION
 from fedcore.strategy.strategy import Replies, Request, Strategy, StrategyContext
-from fedcore.tasks.parameters import Parameters
+from fedcore.tasks.parameters import parse_parameters
 
 if TYPE_CHECKING:
     from fedcore.tasks.task import Weights
@@ -17,6 +19,11 @@ _PATIENCE = 2
 """A client is gone once it has missed this many rounds in a row, plus one for each reset so far.
 Without that growth, clients that are often late would turn SCAFFOLD into FedAvg."""
 _RESETS_FILE = "control_variate_resets.csv"
+
+
+@dataclass(frozen=True)
+class _ScaffoldSettings:
+    learning_rate: PositiveFloat = 1.0
 
 
 class Scaffold(Strategy):
@@ -48,9 +55,7 @@ class Scaffold(Strategy):
 
     def __init__(self, context: StrategyContext) -> None:
         super().__init__(context)
-        parameters = Parameters(context.parameters)
-        self._learning_rate = parameters.number("learningRate", 1.0, above=0)
-        parameters.finish()
+        self._learning_rate = parse_parameters(_ScaffoldSettings, context.parameters).learning_rate
 
     def start(self, weights: Weights) -> Any:
         """Start from arrays of any shape and dtype, with control variates of zero."""

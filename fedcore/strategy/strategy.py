@@ -19,7 +19,7 @@ class StrategyContext:
     Attributes
     ----------
     parameters : mapping of str to str
-        ``spec.strategy.parameters``; `fedcore.tasks.Parameters` converts and checks them.
+        ``spec.strategy.parameters`` as text; `fedcore.tasks.parse_parameters` gives them types.
     task_parameters : mapping of str to str
         ``spec.task.parameters``, which the sites see and approve.
     seed : int, default 0

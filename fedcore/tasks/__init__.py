@@ -35,7 +35,7 @@ A task defines a worker's data and how it trains and evaluates a model.
 - `to_state`: the inverse: copies arrays to the tensors of a module
 - `Batches`: indices of the samples in each batch, in an order that depends on a seed
 - `report_progress`: keeps a long training or evaluation from being restarted as stalled
-- `Parameters`: reads ``spec.task.parameters`` with types and bounds
+- `parse_parameters`: turns ``spec.task.parameters`` into a dataclass of typed values
 - `InvalidParameterError`: raised for a parameter that the task does not accept
 - `checked_by`: adds a check to run before anything starts, in ``fedcore validate`` and
   ``fedcore run``
@@ -68,7 +68,7 @@ from fedcore.tasks.errors import (
     TableError,
     TaskSetupError,
 )
-from fedcore.tasks.parameters import Parameters
+from fedcore.tasks.parameters import parse_parameters
 from fedcore.tasks.partition import (
     Partition,
     evaluation_share,
@@ -109,7 +109,6 @@ __all__ = [
     "HasRoles",
     "InvalidParameterError",
     "NotPrivateError",
-    "Parameters",
     "Partition",
     "PoolsData",
     "PrivateSteps",
@@ -128,6 +127,7 @@ __all__ = [
     "client_method",
     "evaluation_share",
     "from_state",
+    "parse_parameters",
     "parse_partition",
     "partition_by_column",
     "report_progress",

@@ -22,6 +22,9 @@ if TYPE_CHECKING:
     from fedcore.protocol.messages import Welcome
 
 
+HOW_TO_GIVE_DATA = "pass --data PATH, or on a cluster, mount it with spec.workers.data"
+
+
 def temporary_state_dir() -> Path:
     """Create a folder that is removed when this process ends."""
     path = Path(tempfile.mkdtemp(prefix="fedcore-state-"))
@@ -43,9 +46,9 @@ class Context:
         ``spec.seed``. Partition a shared dataset by (index, replicas, seed) only, so that the
         partitions are consistent.
     parameters : mapping of str to str
-        ``spec.task.parameters``; `fedcore.tasks.Parameters` converts and checks them.
+        ``spec.task.parameters`` as text; `fedcore.tasks.parse_parameters` gives them types.
     data_dir : Path or None
-        Folder or file with the dataset, from the site's policy or ``FEDCORE_DATA``.
+        Folder or file with the dataset, from ``--data``, ``workers.data`` or a site's policy.
     state_dir : Path
         This worker's private folder, readable only by its user. It survives restarts, for example
         to keep optimizers and scalers. A `Context` created without it, as in tests, gets a

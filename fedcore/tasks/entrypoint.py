@@ -237,11 +237,12 @@ def checked_by(check: Callable[[Context], object]) -> Callable[[Entrypoint], Ent
 
     Examples
     --------
-    >>> from fedcore.tasks import checked_by
-    >>> from fedcore.tasks import Parameters
-    >>> def learning_rate(context):
-    ...     return Parameters(context.parameters).number("learningRate", 0.1, above=0)
-    >>> @checked_by(learning_rate)
+    >>> from dataclasses import dataclass
+    >>> from fedcore.tasks import checked_by, parse_parameters
+    >>> @dataclass
+    ... class Settings:
+    ...     lr: float = 0.1
+    >>> @checked_by(lambda context: parse_parameters(Settings, context.parameters))
     ... def task(context): ...
     """
 

@@ -1,202 +1,152 @@
-"""Read ``spec.task.parameters`` with types and bounds.
+"""Turn ``spec.task.parameters`` into typed values.
 
-The parameters are free strings, so that the API of a job does not depend on the task. Checking them
-here finds a mistyped name or value before the training starts.
+A parameter travels as text, so that it is the same everywhere. Its spelling cannot tell its type,
+because Kubernetes stores ``1.0`` as ``1``. The task's own declaration decides.
 """
 
 from __future__ import annotations
 
 import difflib
-import math
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from dataclasses import MISSING, fields
+from typing import TYPE_CHECKING, Any, TypeVar, get_args, get_type_hints
+
+from pydantic import ConfigDict, TypeAdapter, ValidationError
+from pydantic.alias_generators import to_camel
 
 from fedcore.tasks.errors import InvalidParameterError
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Mapping
+    from dataclasses import Field
+
+Settings = TypeVar("Settings")
+_ADDED_BY_STUDIES = "codebook"
+"""The jobs of a study get this parameter, whether or not their task uses it."""
 
 
-class Parameters:
-    """Typed access to the task parameters.
-
-    Read each with one call, then call `finish` to reject unknown ones.
+def parse_parameters(declaration: type[Settings], parameters: Mapping[str, str]) -> Settings:
+    """Return the job's parameters as an instance of a dataclass.
 
     Parameters
     ----------
-    values : mapping of str to str
-        The parameters by name, such as `Context.parameters`.
+    declaration : type
+        A dataclass with a field for each parameter. Typical types are ``int``, ``float``,
+        ``bool``, ``str``, ``Literal``, and lists or tuples of them. For bounds, use
+        ``Annotated[float, pydantic.Field(gt=0)]``. A field without a default is required. The job
+        may call a field ``batch_size`` either that or ``batchSize``.
+    parameters : mapping of str to str
+        Usually ``context.parameters``.
+
+    Returns
+    -------
+    object
+        An instance of ``declaration``. Each value has its declared type, however the job spells it.
+
+    Raises
+    ------
+    InvalidParameterError
+        A parameter is unknown or missing, or its value does not fit its type.
+    TypeError
+        A field allows both ``int`` and ``float``, which a job cannot tell apart.
 
     Examples
     --------
-    >>> from fedcore.tasks import Parameters
-    >>> parameters = Parameters({"learningRate": "0.1", "momentun": "0.9"})
-    >>> parameters.number("learningRate", 0.01, above=0)
-    0.1
-    >>> parameters.number("momentum", 0.0, at_least=0)
-    0.0
-    >>> parameters.finish()
+    >>> from dataclasses import dataclass
+    >>> from fedcore.tasks import parse_parameters
+    >>> @dataclass
+    ... class Settings:
+    ...     lr: float = 0.01
+    ...     layers: tuple[int, ...] = (64,)
+    ...     augment: bool = False
+    >>> parse_parameters(Settings, {"lr": "1", "layers": "[64, 32]"})
+    Settings(lr=1.0, layers=(64, 32), augment=False)
+    >>> parse_parameters(Settings, {"augmnet": "true"})
     Traceback (most recent call last):
     ...
-    fedcore.tasks.errors.InvalidParameterError: spec.task.parameters.momentun: unknown parameter
-    (did you mean "momentum"?); allowed: learningRate, momentum
+    fedcore.tasks.errors.InvalidParameterError: spec.task.parameters.augmnet: unknown parameter
+    (did you mean "augment"?); allowed: lr, layers, augment
     """
+    declared = [field for field in fields(declaration) if field.init]  # type: ignore[arg-type]
+    types = get_type_hints(declaration, include_extras=True)
+    _refuse_unknown(parameters, [field.name for field in declared])
 
-    def __init__(self, values: Mapping[str, str]) -> None:
-        self._values = values
-        self._read_names: list[str] = []
+    values = {}
+    for field in declared:
+        _refuse_ambiguous(field.name, types[field.name])
+        name = _find_name(field, parameters)
+        if name is not None:
+            values[field.name] = _convert(name, parameters[name], types[field.name])
+        elif field.default is MISSING and field.default_factory is MISSING:
+            allowed = _describe(_make_adapter(types[field.name]))
+            raise InvalidParameterError(to_camel(field.name), "", allowed, "missing")
+    return declaration(**values)
 
-    def text(self, name: str, default: str) -> str:
-        """Read a string.
 
-        Parameters
-        ----------
-        name : str
-            Name of the parameter.
-        default : str
-            Value to use if the job does not set it.
+def _refuse_unknown(parameters: Mapping[str, str], field_names: list[str]) -> None:
+    names = [to_camel(name) for name in field_names]
+    for name, text in parameters.items():
+        if name in {*names, *field_names, _ADDED_BY_STUDIES}:
+            continue
+        problem = "unknown parameter"
+        similar = difflib.get_close_matches(name, names, n=1)
+        if similar:
+            problem += f' (did you mean "{similar[0]}"?)'
+        allowed = ", ".join(names) or "none, since this task has no parameters"
+        raise InvalidParameterError(name, text, allowed, problem)
 
-        Returns
-        -------
-        str
-            The value.
-        """
-        self._read_names.append(name)
-        return self._values.get(name, default)
 
-    def choice(self, name: str, default: str, allowed: Sequence[str]) -> str:
-        """Read one of several strings.
+def _refuse_ambiguous(name: str, annotation: Any) -> None:
+    """Refuse ``int | float``, also within another type."""
+    parts = get_args(annotation)
+    is_tuple = getattr(annotation, "__origin__", None) is tuple  # each position has its own type
+    if int in parts and float in parts and not is_tuple:
+        raise TypeError(
+            f"the parameter {name} allows both int and float, but Kubernetes stores 1.0 as 1; "
+            "declare one of them"
+        )
+    for part in parts:
+        _refuse_ambiguous(name, part)
 
-        Parameters
-        ----------
-        name : str
-            Name of the parameter.
-        default : str
-            Value to use if the job does not set it.
-        allowed : sequence of str
-            The valid values.
 
-        Returns
-        -------
-        str
-            The value.
+def _find_name(field: Field[Any], parameters: Mapping[str, str]) -> str | None:
+    """Return the name under which the job sets a field, or None if it does not."""
+    names = sorted({field.name, to_camel(field.name)} & parameters.keys())
+    if len(names) > 1:
+        problem = f"the job also sets {names[1]}"
+        raise InvalidParameterError(names[0], parameters[names[0]], "one of them", problem)
+    return names[0] if names else None
 
-        Raises
-        ------
-        InvalidParameterError
-            The value is not in ``allowed``.
-        """
-        value = self.text(name, default)
-        if value not in allowed:
-            raise InvalidParameterError(name, value, " | ".join(allowed))
-        return value
 
-    def number(
-        self,
-        name: str,
-        default: float,
-        *,
-        above: float = -math.inf,
-        at_least: float = -math.inf,
-        below: float = math.inf,
-    ) -> float:
-        """Read a finite number.
+def _make_adapter(annotation: Any) -> TypeAdapter[Any]:
+    return TypeAdapter(annotation, config=ConfigDict(allow_inf_nan=False))
 
-        Parameters
-        ----------
-        name : str
-            Name of the parameter.
-        default : float
-            Value to use if the job does not set it.
-        above, below : float, optional
-            Exclusive lower and upper bound.
-        at_least : float, optional
-            Inclusive lower bound.
 
-        Returns
-        -------
-        float
-            The value.
+def _convert(name: str, text: str, annotation: Any) -> Any:
+    """Return the first reading of a text that fits a type."""
+    adapter = _make_adapter(annotation)
+    # 1. A number, a boolean or a list, as a job's values are stored. Quotes belong to a text.
+    if not text.startswith('"'):
+        with suppress(ValidationError):
+            return adapter.validate_json(text, strict=True)
+    # 2. The text itself, or another spelling of a number or a boolean, such as ".5" or "True".
+    with suppress(ValidationError):
+        return adapter.validate_python(text)
+    # 3. A list as typed after --set, such as [a, b]. Its items are read as text and converted.
+    if text.startswith("["):
+        import yaml  # most workers do not need it
 
-        Raises
-        ------
-        InvalidParameterError
-            The value is not a finite number within the bounds.
-        """
-        bounds = []
-        if math.isfinite(above):
-            bounds.append(f" above {above:g}")
-        if math.isfinite(at_least):
-            bounds.append(f" of at least {at_least:g}")
-        if math.isfinite(below):
-            bounds.append(f" below {below:g}")
-        allowed = "a number" + " and".join(bounds)
+        with suppress(yaml.YAMLError, ValidationError):
+            return adapter.validate_python(yaml.load(text, yaml.BaseLoader))  # noqa: S506 - it creates only text
+    raise InvalidParameterError(name, text, _describe(adapter))
 
-        text = self.text(name, repr(default))
-        try:
-            value = float(text)
-        except ValueError:
-            raise InvalidParameterError(name, text, allowed) from None
-        is_within_bounds = above < value < below and value >= at_least
-        if not (math.isfinite(value) and is_within_bounds):
-            raise InvalidParameterError(name, text, allowed)
-        return value
 
-    def integer(self, name: str, default: int, *, at_least: int, at_most: int | None = None) -> int:
-        """Read an integer.
+def _describe(adapter: TypeAdapter[Any]) -> str:
+    """Return the values that a type allows, as a phrase such as "a number above 0"."""
+    from fedcore.spec.field_schema import allowed  # slow to import, and only for errors
 
-        Parameters
-        ----------
-        name : str
-            Name of the parameter.
-        default : int
-            Value to use if the job does not set it.
-        at_least : int
-            Inclusive lower bound.
-        at_most : int, optional
-            Inclusive upper bound.
-
-        Returns
-        -------
-        int
-            The value.
-
-        Raises
-        ------
-        InvalidParameterError
-            The value is not an integer within the bounds.
-        """
-        if at_most is None:
-            allowed = f"a whole number of at least {at_least}"
-        else:
-            allowed = f"a whole number from {at_least} to {at_most}"
-
-        text = self.text(name, str(default))
-        try:
-            value = int(text)
-        except ValueError:
-            raise InvalidParameterError(name, text, allowed) from None
-        if value < at_least or (at_most is not None and value > at_most):
-            raise InvalidParameterError(name, text, allowed)
-        return value
-
-    def finish(self) -> None:
-        """Check that every parameter has been read.
-
-        Raises
-        ------
-        InvalidParameterError
-            A parameter has not been read, so its name is probably mistyped.
-        """
-        for name, value in self._values.items():
-            # FedCore adds the codebook of the job's study, which a task need not use.
-            if name in self._read_names or name == "codebook":
-                continue
-            problem = "unknown parameter"
-            similar = difflib.get_close_matches(name, self._read_names, n=1)
-            if similar:
-                problem += f' (did you mean "{similar[0]}"?)'
-            allowed = (
-                ", ".join(dict.fromkeys(self._read_names))
-                or "none, since this task has no parameters"
-            )
-            raise InvalidParameterError(name, value, allowed, problem)
+    schema = adapter.json_schema()
+    if "$defs" in schema:
+        return "the values of its declared type"
+    alternatives = [one for one in schema.get("anyOf", [schema]) if one.get("type") != "null"]
+    return " or ".join(map(allowed, alternatives))

@@ -79,9 +79,10 @@ def _find_cause(
         return PublicCause.LEDGER
     if concerns(os_errors, options.state_dir) or concerns(os_errors, options.site_dir):
         return PublicCause.STATE
-    if options.data_dir is not None and not os.access(options.data_dir, os.R_OK):
+    data = options.find_data(options.index or 0)
+    if data is not None and not os.access(data, os.R_OK):
         return PublicCause.DATA
-    if loading and concerns(os_errors, options.data_dir):
+    if loading and concerns(os_errors, data):
         return PublicCause.DATA
     return None
 

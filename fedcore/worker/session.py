@@ -20,12 +20,13 @@ from pydantic import ValidationError
 from fedcore._util.process.log import log_event
 from fedcore.client.activity import Abilities
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.exit_status import ExitReason, ExitStatus, after_fault
+from fedcore.client.exit_status import ASKED_TO_STOP, ExitReason, ExitStatus, after_fault
 from fedcore.client.transport.errors import (
     CaFileError,
     HttpStatusError,
     TransientError,
     UploadBlockedError,
+    WrongCoordinatorError,
 )
 from fedcore.client.transport.http import Download, HttpClient
 from fedcore.client.transport.observer import Observer
@@ -80,6 +81,7 @@ T = TypeVar("T")
 Reply = TypeVar("Reply", bound=Message)
 
 _LEAVE_SECONDS = 5.0
+_PLACE_POLL_SECONDS = 1.0
 _MIN_POLL_SECONDS = 0.1
 """Minimum interval between polls that return no order, however quickly the coordinator responds."""
 _NEXT_SECONDS = 1.0
@@ -128,7 +130,9 @@ class Session:
         self._observer = observer or Observer()
         self._options = options
         self._gate = gate
-        self._client = client or HttpClient(options.coordinator, options.ca_file, self._observer)
+        self._client = client or HttpClient(
+            options.coordinator, options.ca_file, self._observer, options.fingerprint
+        )
         self._leaving = signals.leaving
         self._stopping = signals.stopping
         self._ready = ready
@@ -378,7 +382,7 @@ class Session:
                 (self.id, self._gate.clear_exit(status)),
                 answer_seconds=_LEAVE_SECONDS,
             )
-        except (TransientError, HttpStatusError, RpcFaultError) as error:
+        except (TransientError, HttpStatusError, RpcFaultError, WrongCoordinatorError) as error:
             log_event("leave_unheard", error=str(error))
 
     def disconnect(self) -> None:
@@ -411,7 +415,7 @@ class Session:
             return _parse(Welcome, self._client.call("fedcore.register", (fields,)))
 
         try:
-            welcome = self._retry("register", attempt)
+            welcome = self._wait_for_place(attempt)
         except RpcFaultError as fault:
             if self._options.site and fault.code == FaultCode.UNAUTHORIZED:
                 raise WorkerExitError(
@@ -425,6 +429,25 @@ class Session:
         self._ready.refresh()
         self._observer.connected()
         return welcome
+
+    def _wait_for_place(self, register: Callable[[], Welcome]) -> Welcome:
+        """Register, and try again for a while if another process is this worker."""
+        # A site's agent retries by itself, and each refusal tells the site that its key is in use.
+        patience = 0.0 if self._options.site else self._options.place_seconds
+        deadline = time.monotonic() + patience
+        has_waited = False
+        while True:
+            try:
+                return self._retry("register", register)
+            except RpcFaultError as fault:
+                if fault.code != FaultCode.NAME_IN_USE or time.monotonic() >= deadline:
+                    raise
+            if not has_waited:
+                message = "if this worker's previous process has died, it will soon count as lost"
+                log_event("waiting_for_place", max_s=round(patience), message=message)
+                has_waited = True
+            if self._stopping.wait(_PLACE_POLL_SECONDS):
+                raise WorkerExitError(ASKED_TO_STOP)
 
     def _check_terms(self, welcome: Welcome) -> None:
         """Raise `WorkerExitError` if a new welcome contradicts the previous one."""
@@ -475,6 +498,7 @@ class Session:
                 fingerprint=self._abilities.fingerprint,
                 private=self._abilities.private,
                 sum_format=SUM_FORMAT,
+                code=options.code or None,
                 totals=self.totals,
             )
         except ValidationError as error:
@@ -531,6 +555,13 @@ class Session:
             raise WorkerExitError(self._breach)
         try:
             answer = attempt()
+        except WrongCoordinatorError as error:
+            message = (
+                f"the certificate of {self._options.coordinator} does not have the fingerprint in "
+                "the join string, so nothing was sent; the string is from another run, or this is "
+                "not your coordinator. Copy the string again"
+            )
+            raise WorkerExitError(ExitStatus(ExitReason.UNAUTHORIZED, message)) from error
         except TransientError as error:
             # The coordinator itself has responded, rather than a proxy, so it is still reachable.
             if error.answered:

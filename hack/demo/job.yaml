@@ -4,8 +4,12 @@ metadata: {name: demo}
 spec:
   rounds: 50
   task:
-    entrypoint: fedcore.tasks.mnist:paced_task
-    parameters: {epochSeconds: "5, 5, 5, 15"}  # the last worker is slow
-  workers: {replicas: 4}
+    entrypoint: fedcore.tasks.mnist:numpy_task
+    parameters: {learningRate: 0.00005, batchSize: 8}
+  workers:
+    replicas: 4
+    resources: {limits: {cpu: 500m}}           # or nvidia.com/gpu: 1
+    data:                                      # settings of single workers, such as their volumes
+      - {indexes: "3", resources: {limits: {cpu: 200m}}}
   quorum: {percent: 75}                        # a round needs three of the four
-  workload: {policy: balanced}                 # slow workers get less work
+  workload: {epochs: 20, policy: balanced}     # slow workers get less work

@@ -8,12 +8,12 @@ import pytest
 import yaml
 
 from fedcore.spec.crd import PLURALS, definition, definition_yaml
+from fedcore.spec.pod_checks import RESERVED_PATHS
 from fedcore.version import RELEASE
 from fedcore_operator.api import names
 from fedcore_operator.api.profiles import Profile, RoleProfile
 from fedcore_operator.api.settings import OperatorSettings
 from fedcore_operator.clients.permissions import JOB_PERMISSIONS, OPERATOR_PERMISSIONS
-from fedcore_operator.resources.template_merge import RESERVED_PATHS
 from tests.docs.pages import pages
 
 pytestmark = pytest.mark.apiserver

@@ -45,7 +45,14 @@ def test_options_show_no_python_types(app):
         pytest.param(
             fedcore,
             (),
-            ["Train", "Inspect", "Use a model", "Advanced", *OF_STUDIES],
+            [
+                "Train",
+                "Inspect",
+                "Use a model",
+                "Train on several machines",
+                "Advanced",
+                *OF_STUDIES,
+            ],
             id="fedcore",
         ),
         pytest.param(fedcore, ("hub",), ["Commands"], id="fedcore hub", marks=pytest.mark.studies),

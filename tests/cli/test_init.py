@@ -18,17 +18,26 @@ FILES = {"task.py", "job.yaml", "Dockerfile", "README.md", "test_task.py", "pypr
 
 @pytest.fixture
 def project(tmp_path):
-    assert init("my-project", tmp_path) == 0
+    assert init("my-project", tmp_path, "numpy") == 0
     return tmp_path / "my-project"
 
 
 def test_init_makes_all_files_and_names_the_next_command(tmp_path, capsys):
-    assert init("my-project", tmp_path) == 0
+    assert init("my-project", tmp_path, "numpy") == 0
     folder = tmp_path / "my-project"
     assert {path.name for path in folder.iterdir()} == FILES
     output = capsys.readouterr()
-    assert output.out.splitlines()[-1] == f"next: fedcore run {folder / 'job.yaml'}"
+    assert output.out.splitlines()[-1] == f"next: fedcore run {folder}"
     assert output.err == ""
+
+
+def test_the_default_is_pytorch_and_without_it_numpy_is_named(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("fedcore.cli.init._missing", bool)
+    assert init("my-project", tmp_path) == 0
+    assert "torchvision" in (tmp_path / "my-project/train.py").read_text()
+    output = capsys.readouterr().out
+    assert "-t numpy" in output
+    assert "next: pip install -r " in output
 
 
 def test_no_placeholder_is_left(project):
@@ -85,7 +94,7 @@ def test_only_missing_packages_are_to_be_installed(requirements, missing):
 def test_an_unknown_template_is_refused_with_the_list_of_all(tmp_path, capsys):
     assert init("my-project", tmp_path, "none") == 2
     error = capsys.readouterr().err
-    assert "numpy" in error.splitlines()[1]
+    assert "pytorch" in error.splitlines()[1]
     assert all(f"  {name} " in error for name in templates())
     assert "Lightning or Keras script needs no template" in error
     assert "fedcore.federate(model)" in error
@@ -94,7 +103,7 @@ def test_an_unknown_template_is_refused_with_the_list_of_all(tmp_path, capsys):
 
 def test_an_empty_folder_is_taken(tmp_path):
     (tmp_path / "empty").mkdir()
-    assert init("empty", tmp_path) == 0
+    assert init("empty", tmp_path, "numpy") == 0
     assert {path.name for path in (tmp_path / "empty").iterdir()} == FILES
 
 

@@ -21,8 +21,8 @@ from tests.cluster.build import target
 from tests.dashboards.drawing import draw
 
 _PICTURES = (("fedcore-run", "dark"), ("fedcore-run", "light"), ("fedcore-workers", "dark"))
-_LAST_SCRAPE_SECONDS = 4
-"""The time range goes on for so long after the job, to include its final values."""
+_PICTURE_ROUND = 30
+"""The pictures show the job while it runs, ten rounds after a worker was killed."""
 
 
 def open_shell():
@@ -66,23 +66,18 @@ def draw_demo(folder):
 
 
 def draw_local_run(folder, scratch):
-    """Run the demo's job on this machine, kill a worker as the demo does, and draw that."""
+    """Run the demo's job on this machine, with a slow and a killed worker, and draw it midway."""
     port = free_port()
     scrape = {"job_name": "demo", "static_configs": [scrape_target(port)]}
-    command = [
-        Path(sys.executable).with_name("fedcore"),
-        "run",
-        "hack/demo/job.yaml",
-        "--kill",
-        "worker-1@20",
-    ]
+    command = [Path(sys.executable).with_name("fedcore"), "run", "hack/demo/job.yaml"]
+    command += ["--kill", "worker-1@20", "--slow", "worker-3=2.5"]
     command += ["--run-dir", str(scratch / "run"), "--metrics-port", str(port), "--no-report"]
     with serve(scratch, [scrape]) as prometheus:
         subprocess.run(command, check=True)
         start = prometheus.value("last_over_time(fedcore_run_start_timestamp_seconds[1h])")
-        ended = "last_over_time(fedcore_run_end_timestamp_seconds[1h]) > 0"
-        end = prometheus.wait_for("the last scrape", lambda server: server.value(ended))
-        return draw_pictures(folder, prometheus.url, start, end + _LAST_SCRAPE_SECONDS)
+        midway = f"timestamp(fedcore_current_round <= {_PICTURE_ROUND})"
+        end = prometheus.value(f"max_over_time({midway}[1h:1s])")
+        return draw_pictures(folder, prometheus.url, start, end)
 
 
 if __name__ == "__main__":

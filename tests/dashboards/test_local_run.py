@@ -21,7 +21,7 @@ BOARDS = {uid: board for uid, board in shipped().items() if uid != "fedcore-over
 """The overview needs an operator: the cluster's tests ask for it."""
 MAY_BE_ZERO = {
     "fedcore-workers Workers not shown": "there are five",
-    "fedcore-run Live above required": "the job has lost a worker for good",
+    "fedcore-run Workers to spare": "the job has lost a worker for good",
     "fedcore-run Time left": "the job has ended",
 }
 """All other panels have something other than zero to show."""

@@ -85,7 +85,7 @@ def first_screen(prometheus, job, seconds):
 
     A series of a table is the letter of its column, and its worker.
     """
-    shown = {title: {} for title in FIRST_SCREEN}
+    shown = {title: {} for title in (*FIRST_SCREEN, "Round duration", "Worker round trip")}
     for query in queries(BOARD, values(federatedjob=job, span_seconds=3600, step_seconds=1)):
         if query.title not in shown or query.label is not None:
             continue
@@ -137,6 +137,7 @@ def test_the_times_of_the_first_screen_are_right(prometheus, job, rounds):
     )
     for index, trip in enumerate(trips):
         worker = f"worker-{index}"
+        assert shown["Slowest workers, time per epoch"]["A", worker] == close_to(trip)
         table = shown["Progress in the round"]
         assert table["A", worker] == close_to(min(age / trip, 1))
         assert table["B", worker] == (age < trip)

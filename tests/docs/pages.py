@@ -25,6 +25,7 @@ _OUTSIDE = (
     "CONTRIBUTING.md",
     "CHANGELOG.md",
     "SECURITY.md",
+    "examples/machines/README.md",
     "examples/ruby/README.md",
     "operator/fedcore_operator/README.md",
 )

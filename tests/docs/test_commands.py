@@ -12,9 +12,11 @@ from itertools import pairwise
 
 import pytest
 import yaml
+from typer.main import get_command
 
 from docs.site import cli_page
 from fedcore.cli.init import init
+from fedcore.cli.process_command import coordinator_app, worker_app
 from fedcore.spec.loading import parse_job
 from support import warm
 from tests.cluster.places import REPOSITORY
@@ -40,6 +42,7 @@ COMMANDS = [
     and any(block.language in {*SHELL, "python"} for block in page.blocks)
 ]
 LANGUAGES = {*SHELL, CONSOLE, "python", "r", "yaml", "json", "promql", "text", "csv", "diff"}
+BARE_PROCESSES = {"coordinator": coordinator_app, "worker": worker_app}
 APPS = {tuple(name.split()): program for name, program in cli_page.programs().items()}
 APPS["kubectl-fedjob",] = APPS["kubectl", "fedjob"]
 
@@ -251,9 +254,10 @@ def check_mention(group, words, text):
         subcommand = getattr(command, "commands", {}).get(
             words[1] if len(words) > 1 else "", command
         )
+        bare = get_command(BARE_PROCESSES[name]()).params if name in BARE_PROCESSES else ()
         known = {
             option
-            for parameter in (*command.params, *subcommand.params)
+            for parameter in (*command.params, *subcommand.params, *bare)
             for option in (*parameter.opts, *parameter.secondary_opts)
         }
         for flag in (

@@ -12,9 +12,9 @@ import yaml
 from fedcore.spec.crd import JOBS as JOBS_CRD
 from fedcore.spec.crd import SITES as SITES_CRD
 from fedcore.spec.crd import definition_yaml
+from fedcore.spec.pod_checks import find_lost_state, find_pod_problems
 from fedcore_operator.api.job import Job, parse_job
 from fedcore_operator.resources.pods import dry_run_manifests
-from fedcore_operator.resources.template_merge import template_problems
 from support.limits import HANG_SECONDS
 from support.operator_objects import make_settings
 from support.programs import leave_out
@@ -76,7 +76,7 @@ def test_an_example_is_taken_with_all_its_pods(path, restricted):
     )
     job = parse_job(json.loads(restricted("get", "fj", name, "-o", "json")))
     assert isinstance(job, Job), job
-    assert template_problems(job.spec) == []
+    assert find_pod_problems(job.spec) + find_lost_state(job.spec) == []
     for manifest in dry_run_manifests(job, SETTINGS):
         restricted(
             "create", "--dry-run=server", "--validate=strict", "-f", "-", stdin=json.dumps(manifest)

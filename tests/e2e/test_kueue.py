@@ -1,21 +1,27 @@
 """Jobs behind the real Kueue, which has room for one of them at a time."""
 
+import re
 from contextlib import ExitStack
 
 import pytest
+from safetensors.numpy import load_file
 
+from fedcore.cli.init import init
 from fedcore_operator.api.kueue import PRIORITY_LABEL, QUEUE_LABEL
+from support.limits import HANG_SECONDS
 from support.programs import leave_out
 from support.stepping_task import STEPS
 from support.waiting import eventually
+from tests.cluster.coscheduling import GPU, simulated_gpus
 from tests.cluster.errors import ClusterError, Unavailable
 from tests.cluster.kueue import API_VERSION, running_kueue
 from tests.cluster.places import REPOSITORY
 from tests.e2e.fedjob import Fedjob
 from tests.e2e.figures import record_figure
 from tests.e2e.history import recorded, watched
-from tests.e2e.jobs import apply_slow_job
+from tests.e2e.jobs import Job, apply_slow_job
 from tests.e2e.nodes import kill_container
+from tests.e2e.pods import Pod, ended
 from tests.e2e.runs import CLAIM, moment, read_run
 from tests.e2e.test_faults import EXACT, ON_A_VOLUME
 
@@ -73,11 +79,11 @@ def kueue(local_cluster, operator):
         yield cluster
 
 
-def create_queue(cluster, namespace, **flavor):
+def create_queue(cluster, namespace, more_quotas=None, **flavor):
     """Create a queue with room for three pods. Its objects are named after the namespace."""
     flavor["nodeLabels"] = {"kubernetes.io/hostname": NODE}
     flavor["tolerations"] = [{"key": "spot", "value": "yes", "effect": "NoSchedule"}]
-    quotas = {"cpu": "10", "memory": "10Gi", "pods": "3"}
+    quotas = {"cpu": "10", "memory": "10Gi", "pods": "3"} | (more_quotas or {})
     resources = [{"name": name, "nominalQuota": quota} for name, quota in quotas.items()]
     flavors = [{"name": namespace, "resources": resources}]
     cluster.apply(
@@ -250,3 +256,46 @@ def test_a_topology_assignment_is_refused(kueue, namespace):
     assert job.wait_end() == "UnsupportedAdmission"
     assert job.pods() == []
     wait_until_all_quota_is_free(kueue, namespace)
+
+
+def test_the_default_project_trains_on_a_claim_with_gpus_that_kueue_counts(
+    kueue, operator, namespace, torch_worker_image, tmp_path
+):
+    # Fill a claim on the queue's node with a folder for each worker.
+    claim = {"kind": "PersistentVolumeClaim", "metadata": {"name": "images"}, "spec": CLAIM["spec"]}
+    kueue.apply({"apiVersion": "v1", **claim}, namespace=namespace)
+    script = (REPOSITORY / "tests/support/image_folders.py").read_text() + (
+        "from pathlib import Path\n"
+        "for n in range(3): write_images(Path(f'/claim/site-{n}'), {'blue': 10, 'red': 10}, n)"
+    )
+    writer = Pod("write", torch_worker_image, ["python", "-c", script], claim="images").manifest()
+    writer["spec"]["nodeSelector"] = {"kubernetes.io/hostname": NODE}
+    writer["spec"]["tolerations"] = [{"key": "spot", "operator": "Exists"}]
+    kueue.apply(writer, namespace=namespace)
+    ended(kueue, namespace, "write")
+    kueue.kubectl("delete", "pod/write", f"--namespace={namespace}")
+
+    # The project's job has the lines for the claim and for a GPU as comments.
+    init("images", tmp_path)
+    file = tmp_path / "images/job.yaml"
+    file.write_text(re.sub(r"# (data|resources):", r"\1:", file.read_text()))
+    changes = (
+        f"spec.workers.image={torch_worker_image}",
+        "spec.rounds=2",
+        'spec.task.script.args=[--epochs, "{epochs}", --size, 32]',
+        f'metadata.labels["{QUEUE_LABEL}"]={QUEUE}',
+    )
+    create_queue(kueue, namespace, {"pods": "4", GPU: "3"})
+    fedjob = Fedjob.installed(kueue, namespace, tmp_path)
+    with simulated_gpus(kueue, {NODE: 3}):
+        fedjob("submit", str(file.parent), "--detach", *(f"--set={change}" for change in changes))
+        job = Job(kueue, namespace, "images")
+        job.wait("the admission", lambda status: status.phase in {"Starting", "Running"})
+        (workload,) = kueue.get("workloads", f"--namespace={namespace}")["items"]
+        assignments = workload["status"]["admission"]["podSetAssignments"]
+        assert [one["resourceUsage"].get(GPU) for one in assignments] == [None, "3"]
+        assert job.wait_end(seconds=3 * HANG_SECONDS) == "Completed", operator.log()
+
+    fedjob("report", "images", f"--run-dir={tmp_path / 'run'}")
+    classes = load_file(tmp_path / "run/model.safetensors")["fc.bias"].shape
+    assert classes == (2,), "it has trained on the digits"

@@ -18,7 +18,7 @@ from tests.cluster.fixtures import own_cluster
 from tests.cluster.network import Addresses
 from tests.cluster.places import REPOSITORY
 from tests.e2e.conftest import CHART, own_images
-from tests.e2e.jobs import Job
+from tests.e2e.jobs import Job, apply_job
 from tests.e2e.process import site
 
 EXAMPLE = REPOSITORY / "examples/eks-gpu-spot.yaml"
@@ -197,3 +197,19 @@ def test_helm_test_names_what_is_missing_until_a_job_reaches_its_bucket(tmp_path
             assert {
                 "event" in json.loads(line) for line in job.kubectl("logs", pod).splitlines()
             } == {True}
+
+
+@pytest.mark.apiserver
+def test_a_gpu_is_refused_where_jobs_may_have_no_templates(apiserver, tmp_path):
+    workers = {"replicas": 1, "resources": {"limits": {"nvidia.com/gpu": 1}}}
+    with (
+        apiserver.namespace() as own,
+        apiserver.namespace() as team,
+        site(apiserver, tmp_path, own) as place,
+        place.operator("none", templates="none", namespaces=team),
+    ):
+        job = apply_job(apiserver, team, "gpu", {"rounds": 1, "workers": workers})
+        job.wait("verdict", lambda status: status.conditions)
+        assert job.condition("Accepted")[:2] == ("False", "JobForbidden")
+        assert "spec.workers.resources" in job.status().message
+        assert job.pods() == []

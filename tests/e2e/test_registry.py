@@ -182,7 +182,7 @@ def test_a_project_of_ones_own_becomes_a_worker(
     says of further packages switched on.
     """
     subprocess.run(
-        [sys.executable, "-m", "fedcore.cli.main", "init", "fitted", "-C", tmp_path],
+        [sys.executable, "-m", "fedcore.cli.main", "init", "fitted", "-tnumpy", "-C", tmp_path],
         check=True,
         timeout=HANG_SECONDS,
     )

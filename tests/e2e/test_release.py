@@ -45,7 +45,7 @@ def test_the_wheel_runs_a_job_and_its_extra_adds_the_studies(dist, tmp_path):
     assert "manylinux" in wheel.name, "PyPI refuses other Linux wheels"
     program = tmp_path / "environment/bin"
     subprocess.run([program / "python", "-m", "pip", "install", "--quiet", wheel], check=True)
-    subprocess.run([program / "fedcore", "init", "first", "-C", tmp_path], check=True)
+    subprocess.run([program / "fedcore", "init", "first", "-tnumpy", "-C", tmp_path], check=True)
     subprocess.run(
         [program / "fedcore", "run", tmp_path / "first/job.yaml"],
         cwd=tmp_path,

@@ -101,7 +101,8 @@ def test_three_commands_bring_the_model_to_the_laptop(
 ):
     began = time.monotonic()
     subprocess.run(
-        [sys.executable, "-m", "fedcore.cli.main", "init", "mine", "-C", tmp_path], check=True
+        [sys.executable, "-m", "fedcore.cli.main", "init", "mine", "-tnumpy", "-C", tmp_path],
+        check=True,
     )
     said = fedjob("submit", str(tmp_path / "mine"))
     fedjob("report", "mine", f"--run-dir={tmp_path / 'run'}")
@@ -211,7 +212,7 @@ def test_a_strategy_that_failed_in_round_3_is_fixed_and_goes_on_with_the_command
 def test_a_user_with_the_charts_roles_may_submit_and_a_refused_job_leaves_nothing(
     fedjob, operator, cluster, namespace, tmp_path
 ):
-    init("mine", tmp_path)
+    init("mine", tmp_path, "numpy")
     with (tmp_path / "mine/job.yaml").open("a") as file:
         file.write("    template: {spec: {hostname: mine}}\n")
     config = yaml.safe_load(cluster.kubectl("config", "view", "--flatten"))

@@ -94,7 +94,7 @@ def test_noise_is_labeled_and_an_evaluator_knows_of_it_but_adds_none(tmp_path):
     privacy = {"privacy.epsilon": 5.0, "privacy.metrics": [{"name": "accuracy", "max": 1}]}
     summary, message, tables = run(tmp_path, privacy | {"workers.evaluators": 1})
     assert summary["metrics"]["test_private"] == 1
-    assert "mean of sites with noise: accuracy" in message
+    assert "accuracy: averaged over the workers' own values with noise" in message
     assert {row[-1] for row in tables["Metrics"].rows} == {"mean of sites with noise", "test set"}
     assert "differential privacy" in tables["Metrics"].note
     assert [row[0] for row in tables["Results by site"].rows[2:]] == [

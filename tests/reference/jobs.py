@@ -137,6 +137,8 @@ NOT_DRAWN = {
     **dict.fromkeys(
         [
             "workers.image",
+            "workers.resources",
+            "workers.env",
             "workers.template",
             "workers.data",
             "workers.stateClaimTemplate",

@@ -56,7 +56,7 @@ def test_options_that_work_together(parts):
         ({**SIMULATED, **ONE_SITE}, "workers.sites cannot be used with simulation"),
         (
             {**SIMULATED, "security": {"secureAggregation": {"mode": "required"}}},
-            "it currently needs a worker for each client",
+            "yet, because a simulation trains many clients",
         ),
         ({"transport": {"exactBytes": 0}}, "needs secure aggregation"),
         ({"aggregation": {"algorithm": "krum"}}, "allowed: fedavg, trimmedmean"),
@@ -89,7 +89,7 @@ def test_options_that_work_together(parts):
             {**COUNTS, "privacy": {"epsilon": 1.0}},
             "privacy cannot be used with strategy.methods other than train",
         ),
-        ({**CLIENT_LEVEL, "aggregation": TRIMMED}, "it needs the sum of the updates"),
+        ({**CLIENT_LEVEL, "aggregation": TRIMMED}, "needs single updates, not their sum"),
         (
             {**CLIENT_LEVEL, "aggregation": {"maxNorm": 1.0}},
             "publishes only the noisy mean",

@@ -84,6 +84,10 @@ def test_each_crd_fits_into_the_annotation_of_kubectl_apply():
     ("path", "schema"), [*FIELDS, *SITE_FIELDS], ids=[path for path, _ in [*FIELDS, *SITE_FIELDS]]
 )
 def test_a_field_is_structural_and_bounded(path, schema):
+    if "type" not in schema:  # a word of fedcore.spec.literals, which the operator checks
+        assert path in {"job.spec.task.script.args[]", "job.spec.workers.env[].value"}
+        assert schema[OPEN]
+        return
     assert schema["type"] in {"object", "array", "string", "integer", "number", "boolean"}
     assert not schema.keys() & {"$ref", "anyOf", "title", "const", "uniqueItems", "propertyNames"}
     match schema["type"]:
@@ -185,7 +189,7 @@ def test_every_rule_of_a_model_is_in_the_crd():
         for rule in SCHEMA["x-kubernetes-validations"]
         if "oldSelf.?status.startTime" in rule["rule"]
     ]
-    assert len(guarded) == 34
+    assert len(guarded) == 36
     for rule in guarded:
         for path in re.findall(r"\bself\.([\w.]+)", rule["rule"].replace(".?", ".")):
             assert f"job.{path}" in dict(FIELDS)

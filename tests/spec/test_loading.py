@@ -276,20 +276,12 @@ def test_a_file_that_is_not_there(write, tmp_path):
             id="missing",
         ),
         pytest.param(
-            "task: {entrypoint: a:b, parameters: {lr: 1e-3}}",
-            (
-                "spec.task.parameters.lr: 1e-3 is read as a number; allowed: text of at most 4096 "
-                'characters, so write it in quotes: "1e-3"'
-            ),
-            id="a number among parameters",
-        ),
-        pytest.param(
-            f"task: {{entrypoint: a:b, parameters: {{{'x' * 65}: y}}}}",
+            f"task: {{entrypoint: a:b, parameters: {{{'x' * 65}: z}}}}",
             "the name has 65 characters; allowed: 1 to 64",
             id="a long name",
         ),
         pytest.param(
-            'task: {entrypoint: a:b, parameters: {"": y}}', "an empty name", id="an empty name"
+            'task: {entrypoint: a:b, parameters: {"": z}}', "an empty name", id="an empty name"
         ),
         pytest.param(
             "task: {entrypoint: a:b, parameters: {true: y}}",
@@ -308,7 +300,7 @@ def test_a_file_that_is_not_there(write, tmp_path):
             ),
             (
                 "spec.task.parameters: 65 entries; allowed: a mapping of names, at most 64, each "
-                "to text of at most 4096 characters"
+                "to a number, true, false, text of at most 4096 characters, or a list of these"
             ),
             id="too many",
         ),

@@ -109,6 +109,8 @@ def test_every_default_is_the_documented_one():
             "replicas": 8,
             "evaluators": 0,
             "image": None,
+            "resources": None,
+            "env": None,
             "template": None,
             "data": [],
             "stateClaimTemplate": None,
@@ -199,9 +201,9 @@ def test_bounds_of_fields_that_depend_on_others(changes, least, most):
         pytest.param({"suspend": "yes"}, "spec.suspend", id="text is not true"),
         pytest.param({"suspend": 1}, "spec.suspend", id="1 is not true"),
         pytest.param(
-            {"task.parameters": {"learningRate": 0.1}},
+            {"task.parameters": {"learningRate": {"value": 0.1}}},
             "spec.task.parameters.learningRate",
-            id="parameters are text",
+            id="a parameter is no mapping",
         ),
         pytest.param({"workload.epochs": float("nan")}, "spec.workload.epochs", id="not a number"),
         pytest.param({"workload.policy": "amid"}, "spec.workload.policy", id="unknown policy"),
@@ -298,9 +300,8 @@ def test_rejects_invalid_entrypoints(entrypoint):
             "spec",
             "quorum.workersPerRound",
             (
-                "quorum.workersPerRound cannot be used with simulation: it needs a worker for "
-                "each client, but a worker trains many clients; use "
-                "simulation.clientsPerRound"
+                "quorum.workersPerRound cannot be used with simulation, because a simulation "
+                "trains many clients in one worker; use simulation.clientsPerRound"
             ),
             id="two numbers for a round",
         ),

@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 
 from fedcore.protocol.progress_response import Progress
 from fedcore.spec import Spec, Status
+from fedcore.spec.pod_checks import find_lost_state, find_pod_problems
 from fedcore_operator.api.conditions import ConditionType, set_condition
 from fedcore_operator.api.job import Job, RejectedJob
 from fedcore_operator.api.settings import OperatorSettings
@@ -207,3 +208,8 @@ def make_progress(**fields):
 
 def make_poll(age=5, **progress):
     return ProgressPoll(make_progress(**progress), ago(age))
+
+
+def template_problems(spec):
+    """Return what the operator refuses in a job's pods on any cluster, as sentences."""
+    return [str(problem) for problem in (*find_pod_problems(spec), *find_lost_state(spec))]

@@ -86,11 +86,13 @@ def the_round_is_not_behind_the_result(status):
 
 def the_columns_show_the_fields(status):
     progress, workers = status.progress, status.workers
-    displays = {"-"} if is_finished(status) else {"", f"{workers.ready}/{workers.desired}"}
+    displays = {"", f"{workers.ready}/{workers.desired}"}
+    disruptions = workers.disruptions + status.coordinator.disruptions
     return (
         (progress is None or progress.display == f"{progress.round}/{progress.total_rounds}")
         and workers.display in displays
         and status.restarts == workers.restarts + status.coordinator.restarts
+        and status.replaced_pods == status.restarts + disruptions
     )
 
 

@@ -14,11 +14,17 @@ TASK = """
 import os, signal
 from pathlib import Path
 import numpy as np
-from fedcore.tasks import Evaluated, Parameters, Trained
+from dataclasses import dataclass
+from pydantic import PositiveFloat
+from fedcore.tasks import Evaluated, Trained, parse_parameters
+
+@dataclass
+class Settings:
+    step: PositiveFloat = 1
 
 class Count:
     def __init__(self, context):
-        self.step = Parameters(context.parameters).number("step", 1, above=0)
+        self.step = parse_parameters(Settings, context.parameters).step
         self.seed, self.index = context.seed, context.index
 
     def samples(self):

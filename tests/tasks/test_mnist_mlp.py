@@ -132,11 +132,11 @@ def test_rounds_of_five_workers_reach_ninety_percent():
         pytest.param("images", "many", "a whole number", id="not a number"),
         pytest.param("learningRate", "-1", "a number above 0", id="rate"),
         pytest.param("momentum", "1", "below 1", id="momentum"),
-        pytest.param("batchSize", "0", "of at least 1", id="batch"),
+        pytest.param("batchSize", "0", "above 0", id="batch"),
         pytest.param("partition", "uneven", "dirichlet", id="partition"),
         pytest.param("partition", "shards(20000)", "cannot be cut", id="shards"),
         pytest.param("dataset", "half", "shipped | full", id="dataset"),
-        pytest.param("learning_rate", "1", 'did you mean "learningRate"', id="unknown"),
+        pytest.param("learningrate", "1", 'did you mean "learningRate"', id="unknown"),
     ],
 )
 def test_invalid_parameters_are_refused(name, value, words):

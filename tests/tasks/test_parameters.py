@@ -1,80 +1,90 @@
+"""A task's declaration decides what its parameters mean."""
+
+from dataclasses import dataclass, make_dataclass
+from pathlib import Path
+from typing import Annotated, Literal
+
 import pytest
+from pydantic import Field
 
-from fedcore.tasks import InvalidParameterError, Parameters
-
-
-def read(values):
-    parameters = Parameters(values)
-    result = (
-        parameters.number("learningRate", 0.5, above=0),
-        parameters.number("momentum", 0.0, at_least=0, below=1),
-        parameters.integer("batchSize", 32, at_least=1),
-        parameters.integer("layers", 2, at_least=1, at_most=9),
-        parameters.choice("dataset", "shipped", ("shipped", "full")),
-        parameters.text("note", "none"),
-    )
-    parameters.finish()
-    return result
+from fedcore.tasks import InvalidParameterError, parse_parameters
 
 
-def test_missing_parameters_have_their_defaults():
-    assert read({}) == (0.5, 0.0, 32, 2, "shipped", "none")
-
-
-def test_values_are_converted():
-    given = {
-        "learningRate": "1e-3",
-        "momentum": "0.9",
-        "batchSize": "8",
-        "layers": "9",
-        "dataset": "full",
-        "note": "",
-    }
-    assert read(given) == (0.001, 0.9, 8, 9, "full", "")
+def parse(annotation, text):
+    return parse_parameters(make_dataclass("One", [("value", annotation)]), {"value": text}).value
 
 
 @pytest.mark.parametrize(
-    ("name", "value", "allowed"),
+    ("annotation", "text", "expected"),
     [
-        pytest.param("learningRate", "fast", "a number above 0", id="not a number"),
-        pytest.param("learningRate", "0", "a number above 0", id="at the excluded lower bound"),
-        pytest.param("learningRate", "nan", "a number above 0", id="not finite"),
-        pytest.param("learningRate", "inf", "a number above 0", id="infinite"),
-        pytest.param(
-            "momentum", "1", "a number of at least 0 and below 1", id="at the excluded upper bound"
-        ),
-        pytest.param(
-            "momentum", "-0.1", "a number of at least 0 and below 1", id="below the lower bound"
-        ),
-        pytest.param("batchSize", "8.5", "a whole number of at least 1", id="fraction"),
-        pytest.param("batchSize", "0", "a whole number of at least 1", id="too small"),
-        pytest.param("layers", "10", "a whole number from 1 to 9", id="too large"),
-        pytest.param("dataset", "Full", "shipped | full", id="not a choice"),
+        (float, "1", 1.0),
+        (float, "1e-3", 0.001),
+        (float, ".5", 0.5),
+        (int, "123456789012345678901234567890", 123456789012345678901234567890),
+        (bool, "true", True),
+        (bool, "False", False),
+        (str, "1.10", "1.10"),
+        (str, "true", "true"),
+        (str, '"quoted"', '"quoted"'),
+        (str, "[1]", "[1]"),
+        (Path, "a/b", Path("a/b")),
+        (Literal[1, 2], "2", 2),
+        (float | str, "1", 1.0),
+        (float | str, "sqrt", "sqrt"),
+        (int | None, "3", 3),
+        (list[float], "[1, 0.5]", [1.0, 0.5]),
+        (list[str], '[1, "a", true]', ["1", "a", "true"]),
+        (list[str], "[a, b]", ["a", "b"]),
+        (tuple[int, float], "[1, 1]", (1, 1.0)),
+        (list[list[int]], "[[1], []]", [[1], []]),
     ],
 )
-def test_error_names_parameter_value_and_what_is_allowed(name, value, allowed):
-    with pytest.raises(InvalidParameterError) as caught:
-        read({name: value})
-    assert (caught.value.name, caught.value.value, caught.value.allowed) == (name, value, allowed)
-    assert (
-        str(caught.value)
-        == f"spec.task.parameters.{name}: {value!r} is not allowed; allowed: {allowed}"
-    )
+def test_a_value_gets_the_declared_type(annotation, text, expected):
+    assert repr(parse(annotation, text)) == repr(expected)
 
 
-def test_unknown_parameter_is_refused_with_a_suggestion():
-    with pytest.raises(
-        InvalidParameterError,
-        match=(
-            r'learningrate: unknown parameter \(did you mean "learningRate"\?\); allowed: '
-            r"learningRate, mom"
-        ),
-    ):
-        read({"learningrate": "1"})
-    with pytest.raises(InvalidParameterError, match="zebra: unknown parameter; allowed"):
-        read({"zebra": "1"})
+@pytest.mark.parametrize(
+    ("annotation", "text", "allowed"),
+    [
+        (int, "0.5", "a whole number"),
+        (int, "true", "a whole number"),
+        (float, "NaN", "a number"),
+        (float, "inf", "a number"),
+        (Annotated[float, Field(gt=0)], "0", "a number above 0"),
+        (bool, "maybe", "true or false"),
+        (Literal["sgd", "adam"], "adamw", "sgd, adam"),
+        (list[int], "3", "a list: a whole number"),
+        (list[int], "[1, x", "a list: a whole number"),
+    ],
+)
+def test_a_value_that_does_not_fit_is_refused_with_what_would(annotation, text, allowed):
+    with pytest.raises(InvalidParameterError) as refusal:
+        parse(annotation, text)
+    assert (refusal.value.name, refusal.value.allowed) == ("value", allowed)
 
 
-def test_task_without_parameters_refuses_all():
-    with pytest.raises(InvalidParameterError, match="none, since this task has no parameters"):
-        Parameters({"a": "1"}).finish()
+@pytest.mark.parametrize("annotation", [int | float, float | int | None, list[int | float]])
+def test_a_type_whose_meaning_would_depend_on_the_spelling_is_refused(annotation):
+    with pytest.raises(TypeError, match="both int and float"):
+        parse(annotation, "1")
+
+
+@dataclass
+class Settings:
+    classes: int
+    batch_size: int = 32
+
+
+def test_a_name_may_be_in_camel_case_but_is_set_only_once():
+    assert parse_parameters(Settings, {"classes": "2"}) == Settings(2, 32)
+    for name in ("batch_size", "batchSize"):
+        assert parse_parameters(Settings, {"classes": "2", name: "8"}) == Settings(2, 8)
+    with pytest.raises(InvalidParameterError, match="also sets batch_size"):
+        parse_parameters(Settings, {"classes": "2", "batch_size": "8", "batchSize": "9"})
+
+
+def test_missing_and_unknown_parameters_are_named():
+    with pytest.raises(InvalidParameterError, match="classes: missing; allowed: a whole number"):
+        parse_parameters(Settings, {})
+    with pytest.raises(InvalidParameterError, match='did you mean "batchSize"'):
+        parse_parameters(Settings, {"classes": "2", "batchsize": "8"})

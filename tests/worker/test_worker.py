@@ -373,8 +373,14 @@ def test_missing_version_leads_to_the_next_task(server, start):
 @pytest.mark.parametrize("method", ["fedcore.register", "fedcore.next_task"])
 def test_permanent_fault_ends_the_worker(server, start, fault, exit_code, reason, method):
     server.faults[method] = deque([fault])
-    status = start(server.url).end()
+    status = start(server.url, place_seconds=0).end()
     assert (status.exit_code, status.reason) == (exit_code, reason)
+
+
+def test_a_restarted_worker_waits_until_its_predecessor_is_lost(server, start):
+    server.faults["fedcore.register"] = deque([Fault(3, "name_in_use: another process")])
+    server.faults["fedcore.next_task"] = deque([Fault(8, "finished: Completed")])
+    assert start(server.url).end().reason == ExitReason.STOPPED
 
 
 def test_busy_fault_is_retried(server, start):

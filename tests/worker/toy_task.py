@@ -5,11 +5,12 @@ from __future__ import annotations
 import os
 import signal
 import threading
+from dataclasses import make_dataclass
 from pathlib import Path
 
 import numpy as np
 
-from fedcore.tasks import Evaluated, Parameters, Trained
+from fedcore.tasks import Evaluated, Trained, parse_parameters
 
 TRAINED: list[int] = []
 BATCHES: list[float] = []
@@ -144,8 +145,7 @@ class ReturnsAnotherShape(Toy):
 
 def WithoutParameters(context):
     """Refuse all parameters."""
-    parameters = Parameters(context.parameters)
-    parameters.finish()
+    parse_parameters(make_dataclass("NoSettings", []), context.parameters)
     return Toy(context)
 
 

@@ -7,7 +7,7 @@ spec:
   rounds: 10
   task:
     entrypoint: fedcore.tasks.mnist:task
-    parameters: {images: "6000"}                # half of those in the package, to save time
+    parameters: {images: 6000}                # half of those in the package, to save time
   workload: {policy: balanced, epochs: 2}       # gives stragglers less work, as in the paper
   quorum: {percent: 80, roundTimeoutSeconds: 600}
   workers: {replicas: 8}

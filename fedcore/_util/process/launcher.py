@@ -146,9 +146,14 @@ class Launcher:
         Modules for the fork server, which starts importing them in the background. If empty, every
         process is a new interpreter. Forks import the main module again, so use this in FedCore's
         commands only, and not in a user's script.
+    variables : mapping, optional
+        Environment variables that every process gets.
     """
 
-    def __init__(self, preload: Sequence[str] = ()) -> None:
+    def __init__(
+        self, preload: Sequence[str] = (), variables: Mapping[str, str] | None = None
+    ) -> None:
+        self._variables = {**(variables or {}), "PYTHONUNBUFFERED": "1"}
         self._has_fork_server = False
         if preload:
             self._has_fork_server = _start_fork_server(preload)
@@ -167,7 +172,7 @@ class Launcher:
 
         It gets a process group of its own, so that Ctrl-C does not reach it.
         """
-        command = command._replace(environment={**command.environment, "PYTHONUNBUFFERED": "1"})
+        command = command._replace(environment={**command.environment, **self._variables})
         if self._has_fork_server:
             return self._fork(command)
         with command.output.open("ab") as output:

@@ -43,8 +43,7 @@ def reserve(requested: int | None, usual: int) -> Reserved:
         reserved = _try_to_reserve(requested)
         if reserved is None:
             raise PortInUseError(
-                f"port {requested} on {LOOPBACK} is in use; "
-                "choose another, or leave out the option to use a free one"
+                f"port {requested} is in use; stop the program that has it, or choose another port"
             )
         return reserved
 

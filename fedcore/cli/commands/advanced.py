@@ -1,4 +1,4 @@
-"""The commands for single processes, and those that FedCore itself starts."""
+"""The commands for special cases, and those that FedCore itself starts."""
 
 from __future__ import annotations
 
@@ -12,25 +12,7 @@ import typer
 from fedcore.cli.error_output import fail
 from fedcore.cli.hints import HintingCommand
 
-_ANY_ARGUMENTS = {"ignore_unknown_options": True, "allow_extra_args": True}
-
 app = typer.Typer()
-
-
-@app.command(context_settings=_ANY_ARGUMENTS, add_help_option=False)
-def coordinator(context: typer.Context) -> None:
-    """Start a coordinator for workers on other machines."""
-    from fedcore.cli.process_command import coordinator_app
-
-    coordinator_app()(context.args, prog_name="fedcore coordinator")
-
-
-@app.command(context_settings=_ANY_ARGUMENTS, add_help_option=False)
-def worker(context: typer.Context) -> None:
-    """Start one worker, which joins a running coordinator."""
-    from fedcore.cli.process_command import worker_app
-
-    worker_app()(context.args, prog_name="fedcore worker")
 
 
 @app.command(

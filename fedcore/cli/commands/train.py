@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import os
+import sys
 from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from fedcore._util.files.data_path import find_matches, is_per_worker, join_paths
 from fedcore._util.process.launcher import Launcher, importing, limit_threads
+from fedcore._util.text import first_names
 from fedcore.cli.help import STUDIES
 from fedcore.cli.hints import ARGUMENTS, HintingCommand
 from fedcore.cli.init import DEFAULT, TRAINERS_HINT, templates
@@ -50,6 +53,11 @@ PRELOAD = (
 
 app = typer.Typer()
 _FORK_HELP = "Start faster by importing FedCore and PyTorch only once. Has no effect on macOS."
+_DATA_HELP = (
+    "Folder or file with the data. A pattern in quotes, such as 'hospitals/*', starts a worker for "
+    "each match. {index} is replaced by each worker's index, from 0. Default: FEDCORE_DATA."
+)
+_SHOWN_FOLDERS = 8
 _SIMULATE_HELP = (
     "Simulate up to 100,000 workers, with a process for each core instead of each worker."
 )
@@ -77,7 +85,26 @@ def exit_after_detaching(context: typer.Context) -> None:
     raise typer.Exit(print_detached(LocalJob(run_dir, messenger)))
 
 
-def _assign(texts: list[str] | None, **shortcuts: int | None) -> tuple[tuple[str, str], ...]:
+def use_data(data: Path | None) -> list[Path]:
+    """Pass the path of ``--data`` on to the processes that this one starts.
+
+    If it is a pattern, return its matches, of which each worker gets one.
+    """
+    if data is None:
+        return []
+    data = data.expanduser()  # the shell leaves ~ alone within quotes
+    matches = find_matches(data) if "*" in str(data) else []
+    if not (matches or is_per_worker(data) or data.exists()):
+        raise typer.BadParameter(f"{data} does not exist; check the path", param_hint="--data")
+    try:
+        path = join_paths([match.absolute() for match in matches or [data]])
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="--data") from None
+    os.environ["FEDCORE_DATA"] = str(path)
+    return matches
+
+
+def assign(texts: list[str] | None, **shortcuts: int | None) -> tuple[tuple[str, str], ...]:
     """Return the assignments of ``--set``, and of the options that are short for one."""
     assignments = parse_assignments(texts)
     paths = {"workers": "spec.workers.replicas", "rounds": "spec.rounds", "seed": "spec.seed"}
@@ -98,7 +125,7 @@ class _InitCommand(HintingCommand):
 
 @app.command(
     cls=_InitCommand,
-    epilog="Example: [bold]fedcore init my-project && fedcore run my-project/job.yaml[/bold]",
+    epilog="Example: [bold]fedcore init my-project && fedcore run my-project[/bold]",
 )
 def init(
     *,
@@ -115,7 +142,7 @@ def init(
 ) -> None:
     """Create a project from a template.
 
-    The project is ready to run. It contains a job.yaml, the code of its task, a Dockerfile and a
+    The project is ready to run. It contains a job.yaml, the training code, a Dockerfile and a
     README.
     """
     from fedcore.cli.init import init as init_now
@@ -148,6 +175,9 @@ def validate(
             "--try", help="Also create the task of worker 0 and train one batch or epoch."
         ),
     ] = False,
+    data: Annotated[
+        Path | None, typer.Option(metavar="PATH", help="With --try: the data, as for run.")
+    ] = None,
 ) -> None:
     """Check job files without running them.
 
@@ -157,6 +187,9 @@ def validate(
     """
     from fedcore.cli.validate import validate as validate_now
 
+    if data is not None and not trial:
+        raise typer.BadParameter("only --try reads data", param_hint="--data")
+    use_data(data)
     raise typer.Exit(
         validate_now(jobs, parse_assignments(assignments), resolved=resolved, trial=trial)
     )
@@ -165,7 +198,8 @@ def validate(
 @app.command(
     cls=JobCommand,
     epilog=(
-        "Examples: [bold]fedcore run job.yaml --workers 8 --set spec.quorum.percent=100[/bold]  ·  "
+        "Examples: [bold]fedcore run my-project --data 'hospitals/*'[/bold]  ·  "
+        "[bold]fedcore run job.yaml --workers 8 --set spec.quorum.percent=100[/bold]  ·  "
         "[bold]fedcore run my-project --on kubernetes -n team[/bold]"
     ),
 )
@@ -181,6 +215,9 @@ def run(
                 "folder, or a built-in MNIST example."
             ),
         ),
+    ] = None,
+    data: Annotated[
+        Path | None, typer.Option(metavar="PATH", rich_help_panel=LOCAL, help=_DATA_HELP)
     ] = None,
     workers: Annotated[
         int | None, typer.Option(help="Number of workers (spec.workers.replicas).")
@@ -299,7 +336,7 @@ def run(
     if is_local and (sites or validation_sites):
         require_extension("a job with sites")
         raise typer.BadParameter("sites need --on hub or --on kubernetes")
-    overrides = _assign(assignments, workers=workers, rounds=rounds, seed=seed)
+    overrides = assign(assignments, workers=workers, rounds=rounds, seed=seed)
 
     if not is_local:
         limit_threads(os.environ)
@@ -316,6 +353,13 @@ def run(
         raise typer.Exit(_submit(context, request, view_options, detach=detach, as_json=json))
 
     # On this computer, this very process carries out the run, or a copy of it in the background.
+    matches = use_data(data)
+    if matches:
+        # The user's own --workers or --set comes later, and wins.
+        overrides = (("spec.workers.replicas", str(len(matches))), *overrides)
+    if matches and not quiet and log_format == "text":
+        owners = [f"worker-{index} {match}" for index, match in enumerate(matches)]
+        print(f"data: {first_names(owners, _SHOWN_FOLDERS)}", file=sys.stderr)
     if detach:
         exit_after_detaching(context)
     # The fork server starts first, so that its imports run beside those below.
@@ -401,7 +445,7 @@ def resume(
     from fedcore.cli.job_output import print_detached, watch_job
     from fedcore.reporting.views.choose_view import ViewOptions
 
-    changes = _assign(assignments, rounds=rounds)
+    changes = assign(assignments, rounds=rounds)
     with open_job(context, job, detach=detach) as handle:
         handle.resume(project=project, assignments=changes)
         if detach:

@@ -7,7 +7,7 @@ spec:
   rounds: 10
   task:
     entrypoint: fedcore.tasks.mnist:task
-    parameters: {learningRate: "0.05", momentum: "0.5"}
+    parameters: {learningRate: 0.05, momentum: 0.5}
   workload: {epochs: 2}
   quorum: {percent: 75, roundTimeoutSeconds: 120}
   workers: {replicas: 5}

@@ -10,6 +10,10 @@ Exception
 from __future__ import annotations
 
 
+class WrongCoordinatorError(Exception):
+    """The server's certificate does not have the expected fingerprint."""
+
+
 class CaFileError(Exception):
     """The file cannot be used; the message names the option, the file and the problem."""
 

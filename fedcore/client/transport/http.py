@@ -23,7 +23,12 @@ from urllib.parse import urlsplit
 
 from fedcore.aggregation.tensors.validation import LONG_PIECE_BYTES
 from fedcore.client.transport.early_response import CLOSED_BY_PEER, OutgoingBody, send_body
-from fedcore.client.transport.errors import CaFileError, HttpStatusError, TransientError
+from fedcore.client.transport.errors import (
+    CaFileError,
+    HttpStatusError,
+    TransientError,
+    WrongCoordinatorError,
+)
 from fedcore.client.transport.observer import Observer
 from fedcore.client.transport.proxy import Proxy, find_proxy
 from fedcore.client.transport.status_codes import offset_of, status_error, upload_reply
@@ -95,13 +100,17 @@ class HttpClient:
     """
 
     def __init__(
-        self, url: str, ca_file: Path | None = None, observer: Observer | None = None
+        self,
+        url: str,
+        ca_file: Path | None = None,
+        observer: Observer | None = None,
+        pinned: str = "",
     ) -> None:
         """Choose the proxy and the certificates to trust. Connections are opened on first use."""
         self._observer = observer or Observer()
         self._url = urlsplit(url)
         self._proxy = find_proxy(url)
-        self._trust = TrustStore(ca_file) if self._url.scheme == "https" else None
+        self._trust = TrustStore(ca_file, pinned) if self._url.scheme == "https" else None
         self._local = threading.local()
         self._lock = threading.Lock()
         self._connections: list[http.client.HTTPConnection] = []
@@ -413,7 +422,7 @@ class HttpClient:
                     continue
                 through = f" (through the proxy {self._proxy})" if self._proxy else ""
                 raise TransientError(_describe(error) + through) from error
-            except TransientError:
+            except (TransientError, WrongCoordinatorError):
                 connection.close()
                 raise
 

@@ -7,7 +7,8 @@ import threading
 from typing import TYPE_CHECKING
 
 from fedcore._util.files.fingerprint import Fingerprint, fingerprint
-from fedcore.client.transport.errors import CaFileError
+from fedcore.client.transport.errors import CaFileError, WrongCoordinatorError
+from fedcore.protocol.auth.fingerprints import certificate_fingerprint
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -32,9 +33,12 @@ class TrustStore:
     ----------
     ca_file : Path or None
         Certificates in PEM format; None for the system's certificates.
+    pinned : str
+        If given, the SHA-256 of the only certificate to trust, whatever its names and dates.
     """
 
-    def __init__(self, ca_file: Path | None) -> None:
+    def __init__(self, ca_file: Path | None, pinned: str = "") -> None:
+        self._pinned = pinned
         self._ca_file = ca_file
         self._lock = threading.Lock()
         self._context: ssl.SSLContext | None = None
@@ -73,6 +77,8 @@ class TrustStore:
         )
 
     def _load(self) -> ssl.SSLContext:
+        if self._pinned:
+            return _pinning_context(self._pinned)
         try:
             context = ssl.create_default_context(cafile=self._ca_file)
         except ssl.SSLError:
@@ -85,3 +91,23 @@ class TrustStore:
         # Python's default since 3.13; Squid's certificates lack a key identifier.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         return context
+
+
+def _pinning_context(pinned: str) -> ssl.SSLContext:
+    """Return a context whose handshakes fail unless the server has this certificate."""
+
+    class PinnedSocket(ssl.SSLSocket):
+        def do_handshake(self, block: bool = False) -> None:  # noqa: FBT001, FBT002 - ssl's signature
+            # The handshake proves that the server has the certificate's key. Nothing is sent yet.
+            super().do_handshake(block)
+            certificate = self.getpeercert(binary_form=True) or b""
+            if certificate_fingerprint(certificate) != pinned:
+                self.close()
+                raise WrongCoordinatorError
+
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE  # the fingerprint takes the place of an authority
+    context.sslsocket_class = PinnedSocket
+    return context

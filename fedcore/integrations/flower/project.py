@@ -131,7 +131,7 @@ def node_config(
         if not name.startswith(NODE_CONFIG):
             continue
         if "{data}" in text and data_dir is None:
-            raise InvalidParameterError(name, text, "{data} only where FEDCORE_DATA is set")
+            raise InvalidParameterError(name, text, "{data} only with --data")
         filled_in = text.replace("{index}", str(index)).replace("{data}", str(data_dir))
         config[name.removeprefix(NODE_CONFIG)] = _parse(filled_in)
     return config
@@ -146,7 +146,7 @@ def _parse_like(default: Any, name: str, text: str) -> Any:
     expected = _TYPE_NAMES[type(default)]
     if _TYPE_NAMES.get(type(value)) != expected:
         raise InvalidParameterError(name, text, expected)
-    return value
+    return float(value) if isinstance(default, float) else value  # a job stores 1.0 as 1
 
 
 def _parse(text: str) -> Any:

@@ -36,6 +36,8 @@ class ScriptJob:
     terms: WorkTerms
     files: str
     """The folder of the `fedcore.integrations.scripts.files.ScriptFiles`."""
+    data: str | None = None
+    """The path of the worker's data, which the script finds in ``FEDCORE_DATA``."""
     is_told_length: bool = False
     """Whether the script gets `length` among its arguments."""
     uses_torchrun: bool = False

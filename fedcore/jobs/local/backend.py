@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from fedcore._util.installation import is_analysis
 from fedcore.jobs.directory_job import DirectoryJob
-from fedcore.jobs.errors import JobError, as_job_error
+from fedcore.jobs.errors import FAILED, JobError, as_job_error
 from fedcore.jobs.local.download import download
 from fedcore.jobs.local.launch import read_launch, start_in_background
 from fedcore.jobs.local.runs import RUNS, current_summary, find_run
@@ -21,7 +21,7 @@ from fedcore.protocol.run_files import COMMAND_LINE, EVENTS, HUB_REQUEST, JOB
 from fedcore.reporting.advice import describe_speed
 from fedcore.reporting.shared_phrases import describe_progress
 from fedcore.reporting.views.durations import span
-from fedcore.reporting.views.explanations import Remark
+from fedcore.reporting.views.explanations import AdvisedCommand, Remark
 from fedcore.reporting.views.final_message import explain_end
 from fedcore.reporting.write_report import read_summary
 from fedcore.runs.caveats import describe_caveats
@@ -34,11 +34,15 @@ from fedcore.spec.loading import InvalidJobError, load_job
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from fedcore.jobs.interface import Blocker, JobHandle, Messenger, RunRequest
+    from fedcore.jobs.interface import Blocker, JobHandle, LogSelection, Messenger, RunRequest
     from fedcore.jobs.local.launch import Launch
     from fedcore.protocol.events import Event
     from fedcore.runs.summary import RunSummary
     from fedcore.spec import FederatedJob
+
+
+_READ_WORKERS_OUTPUT = "read what `fedcore worker` has printed on each worker's machine"
+_START_WORKERS = "start the workers that have ended, with the same commands as before"
 
 
 @dataclass(frozen=True)
@@ -115,6 +119,31 @@ class LocalJob(DirectoryJob):
         """Return nothing, because there are no sites."""
         return []
 
+    def explain(self) -> list[Remark]:
+        """Return the job's state, what blocks it, and how to continue it."""
+        remarks = super().explain()
+        if not self._has_remote_workers():
+            return remarks
+        # This machine has neither the workers nor their logs.
+        replacements = {AdvisedCommand.WORKER_LOGS.advice(self.command): _READ_WORKERS_OUTPUT}
+        resume = AdvisedCommand.RESUME.advice(self.command)
+        replacements[resume] = f"{resume}, and {_START_WORKERS}"
+        return [
+            Remark(remark.sentence, tuple(replacements.get(step, step) for step in remark.advice))
+            for remark in remarks
+        ]
+
+    def logs(self, selection: LogSelection) -> Iterator[str]:
+        """Yield lines of the processes' logs, each with the name of its process in front."""
+        wants_workers = selection.role == "worker" or selection.indexes
+        if wants_workers and self._has_remote_workers():
+            raise JobError(f"{self.name} has no workers here; {_READ_WORKERS_OUTPUT}", FAILED)
+        return super().logs(selection)
+
+    def _has_remote_workers(self) -> bool:
+        launch = read_launch(self._run_dir)
+        return launch is not None and launch.has_remote_workers
+
     def stop(self) -> None:
         """Interrupt the run, and wait until its process has exited."""
         process = find_process(self._run_dir)
@@ -123,6 +152,11 @@ class LocalJob(DirectoryJob):
         with suppress(ProcessLookupError):
             os.kill(process, signal.SIGTERM)
         self._wait_until_inactive(f"end it with `kill -9 {process}`")
+        if self._has_remote_workers():
+            self._messenger.say(
+                "note: the workers on other machines wait for the coordinator for at least ten "
+                "minutes; stop them there"
+            )
 
     @as_job_error()
     def resume(
@@ -141,7 +175,8 @@ class LocalJob(DirectoryJob):
         if not has_intact_job(self._run_dir):
             raise self._damage_error(JOB)
 
-        arguments = ["run", str(self._run_dir / JOB), f"--run-dir={self._run_dir}"]
+        verb = "coordinator" if launch.has_remote_workers else "run"
+        arguments = [verb, str(self._run_dir / JOB), f"--run-dir={self._run_dir}"]
         arguments += [*launch.options, *_set_options(assignments)]
         code_folder = self._find_code_folder(project, launch)
         if code_folder is not None:
@@ -155,6 +190,8 @@ class LocalJob(DirectoryJob):
             environment=launch.environment,
             directory=working_dir,
         )
+        if launch.has_remote_workers:
+            self._messenger.say(f"note: {_START_WORKERS}")
 
     def _damage_error(self, name: str) -> JobError:
         return JobError(

@@ -1,6 +1,7 @@
 """Tokens and TLS certificate for the processes of one run.
 
-They are in the run's private directory, which is emptied whenever a run starts, resumes or ends.
+They are in the run's private directory, which is emptied whenever a run starts, resumes or ends,
+unless its workers are on other machines (`fedcore.jobs.machines.credentials`).
 The key of the certificate authority is never written, so it cannot issue further certificates.
 """
 

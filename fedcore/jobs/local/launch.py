@@ -49,9 +49,17 @@ class Launch:
     environment: Mapping[str, str]
     """The variables that locate data and code, or that the workers' state depends on. Those that
     were not set are empty."""
+    has_remote_workers: bool = False
+    """Whether the command was ``fedcore coordinator`` instead of ``fedcore run``."""
 
 
-def save_launch(run_dir: Path, project: Path | None, options: Sequence[str] = ()) -> None:
+def save_launch(
+    run_dir: Path,
+    project: Path | None,
+    options: Sequence[str] = (),
+    *,
+    has_remote_workers: bool = False,
+) -> None:
     """Record in a run directory how this process has started the run."""
     # The run directory may be moved, so it is not named.
     is_elsewhere = project is not None and project != run_dir.resolve()
@@ -60,6 +68,7 @@ def save_launch(run_dir: Path, project: Path | None, options: Sequence[str] = ()
         project=str(project) if is_elsewhere else None,
         options=options,
         environment={name: os.environ.get(name, "") for name in _SAVED_VARIABLES},
+        has_remote_workers=has_remote_workers,
     )
     with suppress(OSError):  # the run reports a full disk itself
         write_atomically(run_dir / COMMAND_LINE, dump_checked(asdict(launch)))

@@ -8,15 +8,17 @@ from typing import TYPE_CHECKING
 
 import psutil
 
+from fedcore._util.files.data_path import INDEX, data_of_worker, is_per_worker
 from fedcore._util.process.ports import METRICS_PORT, RPC_PORT, PortInUseError, reserve
 from fedcore._util.text import count
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.local.bucket import open_working_copy
+from fedcore.jobs.local.environment import data_directory
 from fedcore.jobs.local.job_files import read_project
 from fedcore.jobs.local.launch import save_launch
 from fedcore.jobs.local.runner import Plan
 from fedcore.jobs.local.runs import RUNS
-from fedcore.jobs.local.validation import check_draft_and_entrypoint, data_directory
+from fedcore.jobs.local.validation import check_draft_and_entrypoint
 from fedcore.runs.directory import RunDirectoryError, open_run_directory
 from fedcore.runs.trackers import TrackerError, find_trackers
 from fedcore.simulation.job import simulate
@@ -30,6 +32,7 @@ if TYPE_CHECKING:
     from fedcore._util.process.launcher import Launcher
     from fedcore.jobs.interface import Messenger
     from fedcore.spec import FederatedJob
+    from fedcore.spec.loading import Draft
     from fedcore.supervision.fault_injection import Kill, Slow
 
 
@@ -49,6 +52,8 @@ class RunOptions:
     simulate: bool = False
     """Train the workers as simulated clients, in one process per core."""
     fork: bool = True
+    address: str | None = None
+    """The host by which workers on other machines reach this one. With it, none start here."""
 
     def lasting_arguments(self) -> list[str]:
         """Return the options that a resumed run keeps. Faults are not injected again."""
@@ -59,7 +64,9 @@ class RunOptions:
                 arguments.append(f"{flag}={port}")
         if not self.report:
             arguments.append("--no-report")
-        if not self.fork:
+        if self.address is not None:
+            arguments.append(f"--address={self.address}")
+        elif not self.fork:
             arguments.append("--no-fork")
         return arguments
 
@@ -89,6 +96,12 @@ def open_plan(
     if impossible_faults:
         raise JobError(f"{'; '.join(impossible_faults)}; nothing was started")
 
+    # A coordinator that is started again by the same command has to find its run.
+    is_remote = options.address is not None
+    run_dir = options.run_dir
+    if is_remote and run_dir is None:
+        run_dir = RUNS / job.metadata.name
+
     with ExitStack() as stack:
         try:
             find_trackers(options.trackers)
@@ -98,16 +111,18 @@ def open_plan(
             stack.callback(metrics.release)
             url = job.spec.coordinator.checkpoint.url
             if url is None:
-                directory = open_run_directory(job, options.run_dir, RUNS)
+                directory = open_run_directory(job, run_dir, RUNS)
             else:
-                directory = open_working_copy(job, url, options.run_dir, RUNS, messenger)
+                directory = open_working_copy(job, url, run_dir, RUNS, messenger)
         except TrackerError as error:
             message = f"--tracker (or FEDCORE_TRACKERS): {error}; nothing was started"
             raise JobError(message) from None
         except (PortInUseError, RunDirectoryError) as error:
             raise JobError(f"{error}; nothing was started") from None
         stack.callback(directory.close)
-        save_launch(directory.path, job_dir, options.lasting_arguments())
+        save_launch(
+            directory.path, job_dir, options.lasting_arguments(), has_remote_workers=is_remote
+        )
         yield Plan(
             job,
             job_dir,
@@ -118,6 +133,7 @@ def open_plan(
             slows=options.slows,
             trackers=options.trackers,
             log_format=options.log_format,
+            has_remote_workers=is_remote,
         )
 
 
@@ -136,9 +152,13 @@ def load_local_job(
     draft = read_project(path, options.overrides, simulated=options.simulate)
     if options.simulate:
         simulate(draft, usable_cores())
-    job = check_draft_and_entrypoint(draft, job_dir, data_directory(), launcher)
+    if options.address is not None:  # the data is on the workers' machines
+        return _check_for_remote_workers(draft, check_draft_and_entrypoint(draft, job_dir))
+    job = check_draft_and_entrypoint(draft, job_dir, launcher, with_data=True)
+    data = data_directory(job.spec)
+    _check_each_worker_has_data(data, job.spec.clients + job.spec.workers.evaluators)
     if job.spec.task.script is not None:
-        problem = _find_data_problem(job.spec.task.script.args, data_directory())
+        problem = _find_data_problem(job.spec.task.script.args, data_of_worker(data, 0))
         if problem:
             draft.add(("spec", "task", "script", "args"), problem)
             raise InvalidJobError(draft.problems)
@@ -149,11 +169,43 @@ def load_local_job(
     return job.model_copy(update={"spec": job.spec.model_copy(update={"workers": workers})})
 
 
+def _check_for_remote_workers(draft: Draft, job: FederatedJob) -> FederatedJob:
+    """Return the job, or raise `InvalidJobError` for settings that would have no effect."""
+    if job.spec.workers.sites:
+        draft.add(("spec", "workers", "sites"), "sites need a hub or a cluster; remove them")
+    if not job.spec.security.tls:
+        draft.add(
+            ("spec", "security", "tls"), "workers on other machines always use TLS; remove it"
+        )
+    for path, location in list(draft.locations.items()):
+        if location.override is not None and path[:3] == ("spec", "workers", "env"):
+            draft.add(path, "each worker reads this from its own job file; set it there")
+            break
+    if draft.problems:
+        raise InvalidJobError(draft.problems)
+    return job
+
+
+def _check_each_worker_has_data(data: Path | None, workers: int) -> None:
+    """Raise `JobError` if a path that differs by worker leads nowhere for one of them."""
+    if data is None or not is_per_worker(data):
+        return
+    for index in range(workers):
+        path = data_of_worker(data, index)
+        assert path is not None
+        if path.exists():
+            continue
+        remedy = f"{INDEX} counts from 0; for other names, use a pattern such as 'hospitals/*'"
+        if index > 0:
+            remedy = f"add it, or run {count(index, 'worker')} with --workers {index}"
+        raise JobError(f"worker {index} has no data, because {path} does not exist; {remedy}")
+
+
 def _find_data_problem(arguments: Sequence[str], data: Path | None) -> str:
     """Return why ``data`` cannot replace ``{data}`` in a script's arguments, or an empty string."""
     for argument in arguments:
         if "{data}" in argument and data is None:
-            return f'"{argument}" needs the path of your data, but FEDCORE_DATA is not set'
+            return f'"{argument}" needs the path of your data; pass it with --data PATH'
         if "{data}/" in argument and data is not None and data.is_file():
             return (
                 f'"{argument}" needs a folder, but {data} is a file; to pass this file, use '

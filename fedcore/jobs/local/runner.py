@@ -15,10 +15,12 @@ from datetime import UTC, datetime
 from random import Random
 from typing import TYPE_CHECKING, Protocol, assert_never
 
-from fedcore._util.files.project import project_digest
+from fedcore._util.process.addresses import ALL_INTERFACES
 from fedcore._util.process.notes import NOTES_VARIABLE, leave_note
 from fedcore._util.process.ports import LOOPBACK
+from fedcore.jobs.local.code_identity import identify_code
 from fedcore.jobs.local.credentials import RunCredentials
+from fedcore.jobs.local.environment import choose_launcher
 from fedcore.protocol.events import (
     Event,
     FaultInjected,
@@ -30,7 +32,7 @@ from fedcore.protocol.events import (
     current_time,
 )
 from fedcore.protocol.reasons import EndReason
-from fedcore.protocol.run_files import EVENTS, JOB_INPUT, STATE, SUMMARY, worker_name
+from fedcore.protocol.run_files import EVENTS, JOB_INPUT, JOIN, STATE, SUMMARY, worker_name
 from fedcore.runs.continuation import reopen_run
 from fedcore.runs.csv_files import rebuild_tables
 from fedcore.runs.directory import write_json
@@ -44,6 +46,7 @@ from fedcore.supervision.fault_injection import COORDINATOR, Faults
 from fedcore.supervision.monitor import ProcessMonitor
 from fedcore.supervision.restart_backoff import NON_RETRYABLE_EXIT_CODE, RestartPolicy
 from fedcore.supervision.supervisor import (
+    DISMISSAL_SECONDS,
     JobFinished,
     SendSignal,
     StartProcess,
@@ -52,7 +55,6 @@ from fedcore.supervision.supervisor import (
     TimePassed,
     WriteJobInput,
 )
-from fedcore.tasks.code_digest import hash_code
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -95,6 +97,8 @@ class Plan:
     """Names of the trackers that receive metrics."""
     log_format: str = "text"
     """Format of the processes' logs."""
+    has_remote_workers: bool = False
+    """Whether the workers join from other machines, instead of being started by this run."""
 
     @property
     def url(self) -> str:
@@ -105,7 +109,7 @@ class Plan:
     @property
     def tls(self) -> bool:
         """Whether the run uses TLS."""
-        return local_tls(self.job)
+        return self.has_remote_workers or local_tls(self.job)
 
     @property
     def coordinator_arguments(self) -> list[str]:
@@ -113,7 +117,7 @@ class Plan:
         path = self.directory.path
         credentials = self.credentials
         arguments = ["coordinator", "--job", str(path / JOB_INPUT), "--run-dir", str(path)]
-        arguments += ["--host", LOOPBACK]
+        arguments += ["--host", ALL_INTERFACES if self.has_remote_workers else LOOPBACK]
         arguments += ["--port", str(self.port), "--metrics-port", str(self.metrics_port)]
         arguments += ["--token-key", str(credentials.token_key)]
         if self.tls:
@@ -139,6 +143,8 @@ class Plan:
     @property
     def credentials(self) -> RunCredentials:
         """Tokens and certificates of this run."""
+        if self.has_remote_workers:
+            return RunCredentials(self.directory.path / JOIN)
         return RunCredentials(self.directory.private)
 
 
@@ -174,7 +180,7 @@ class _Runner:
         spec = plan.job.spec
         backoff = spec.failure_policy.restart_backoff_seconds
         self._supervisor = Supervisor(
-            replicas=spec.workers.replicas,
+            replicas=0 if plan.has_remote_workers else spec.workers.replicas,
             workers=RestartPolicy(spec.workers.max_restarts_per_worker, backoff),
             coordinator=RestartPolicy(spec.coordinator.max_restarts, backoff),
             non_retryable=frozenset({NON_RETRYABLE_EXIT_CODE}),
@@ -197,13 +203,15 @@ class _Runner:
         it may still be uploading."""
         self.stop_requests = 0
         self._generation = 0
-        self._code = _identify_code(plan)
+        self._code = identify_code(plan.job.spec, plan.job_dir)
         self._gone: Sequence[int] = ()
         """Indexes of the workers that will not be restarted."""
         self._gone_cause: End | None = None
-        plan.credentials.make_key()
-        if plan.tls:
-            plan.credentials.make_certificate(plan.job.metadata.name, datetime.now(UTC))
+        # Remote workers already have their tokens, which must outlast this process.
+        if not plan.has_remote_workers:
+            plan.credentials.make_key()
+            if plan.tls:
+                plan.credentials.make_certificate(plan.job.metadata.name, datetime.now(UTC))
         self._write_job_input()
 
     # -- the loop ----------------------------------------------------------------------------------
@@ -248,7 +256,9 @@ class _Runner:
         for event in self._tail.read():
             self._inject(self._faults.feed(event, time.monotonic()))
             if isinstance(event, RunFinished) and not self._in_bucket:
-                self._supervise(JobFinished(event.linger_s or 0))
+                # No process here shows whether remote workers have been dismissed yet.
+                dismissal = DISMISSAL_SECONDS if self._plan.has_remote_workers else 0
+                self._supervise(JobFinished((event.linger_s or 0) + dismissal))
             self._view.event(event)
 
     def _stop_without_parent(self, lifeline: int) -> None:
@@ -296,6 +306,7 @@ class _Runner:
             variables["FEDCORE_JOB_DIR"] = str(plan.job_dir)
 
         descriptors = {}
+        launcher = None
         if name == COORDINATOR:
             arguments = plan.coordinator_arguments
             strategy = plan.job.spec.strategy
@@ -307,10 +318,11 @@ class _Runner:
             descriptors["FEDCORE_EVENTS_FD"] = self._open_event_pipe()
         else:
             arguments = plan.worker_arguments(name, start.attempt)
+            launcher = choose_launcher(plan.job.spec, None)
             variables["FEDCORE_STOP_SECONDS"] = str(_STOP_SECONDS)
             variables["FEDCORE_LOCAL_WORKER"] = "1"  # it shares the GPUs with the other workers
             variables[NOTES_VARIABLE] = str(logs.absolute() / f"{name}{NOTES_SUFFIX}")
-            if start.attempt > 1 and _identify_code(plan) != self._code:
+            if start.attempt > 1 and identify_code(plan.job.spec, plan.job_dir) != self._code:
                 leave_note("code_edited", file=variables[NOTES_VARIABLE])
             if name in self._slowdowns:
                 variables["FEDCORE_SLOW"] = str(self._slowdowns[name])
@@ -322,6 +334,7 @@ class _Runner:
             log=logs / f"{name}.log",
             termination=plan.directory.private / f"{name}.end",
             descriptors=descriptors,
+            launcher=launcher,
         )
         # The child has its copies now.
         for descriptor in descriptors.values():
@@ -411,12 +424,14 @@ class _Runner:
                 complete(path)
         for kill in self._faults.unfired:
             self._note(FaultNotInjected(kill=kill.process, round=kill.round))
+        # Only the events know of the restarts of remote workers.
+        is_remote = self._plan.has_remote_workers
         summary = summarize(
             events,
             run_dir=path,
             job=self._plan.job.metadata.name,
             end=end,
-            worker_restarts=self._supervisor.worker_restarts,
+            worker_restarts=None if is_remote else self._supervisor.worker_restarts,
             coordinator_restarts=self._supervisor.coordinator_restarts,
         )
         with self._reporting_write_errors():
@@ -437,18 +452,3 @@ class _Runner:
         """Kill remaining processes, in case of an exception, and release all resources."""
         self._close_event_pipe()
         self.monitor.close()
-
-
-def _identify_code(plan: Plan) -> str | None:
-    """Return a short digest of the project's modules that the task and the strategy import.
-
-    Return None if they cannot be read.
-    """
-    spec = plan.job.spec
-    try:
-        digests = hash_code(spec.task.worker_entrypoint, plan.job_dir)
-        if spec.strategy is not None:
-            digests |= hash_code(spec.strategy.entrypoint, plan.job_dir)
-    except ValueError:  # the process that imports them reports it
-        return None
-    return f"modules={project_digest(digests)[:12]}"

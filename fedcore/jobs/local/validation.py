@@ -6,13 +6,16 @@ once.
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from fedcore._util.files.data_path import data_of_worker
 from fedcore.engine.welcome import make_welcome
 from fedcore.extension import extension_for
+from fedcore.jobs.local.environment import choose_launcher, data_directory
+from fedcore.spec.field_schema import show_field
 from fedcore.spec.loading import InvalidJobError, Problem, check_draft
+from fedcore.spec.pod_checks import find_pod_problems
 from fedcore.tasks.context import Context, context_arguments
 from fedcore.tasks.entrypoint_check import check_entrypoint
 from fedcore.tasks.errors import EntrypointError
@@ -21,6 +24,7 @@ from fedcore.tasks.project_lookup import find_script
 if TYPE_CHECKING:
     from fedcore._util.process.launcher import Launcher
     from fedcore.spec import FederatedJob
+    from fedcore.spec.field_schema import FieldPath
     from fedcore.spec.loading import Draft
 
 _ENTRYPOINT = ("spec", "task", "entrypoint")
@@ -31,8 +35,9 @@ _FUNDAMENTAL = frozenset({"apiVersion", "kind", ".".join(_ENTRYPOINT)})
 def check_draft_and_entrypoint(
     draft: Draft,
     search_dir: Path | None,
-    data_dir: Path | None = None,
     launcher: Launcher | None = None,
+    *,
+    with_data: bool = False,
 ) -> FederatedJob:
     """Validate a job, import its entrypoint and create the task.
 
@@ -44,10 +49,10 @@ def check_draft_and_entrypoint(
         Result of `fedcore.spec.loading.read_job`.
     search_dir : Path or None
         Passed to `fedcore.tasks.entrypoint_check.check_entrypoint`.
-    data_dir : Path or None
-        Directory of the dataset, if the job will run with one.
     launcher : Launcher or None
         The launcher of the workers, if the job will run.
+    with_data : bool
+        Whether the task's check gets the path of the data.
 
     Raises
     ------
@@ -64,9 +69,11 @@ def check_draft_and_entrypoint(
         import_problems = _task_problems(draft, entrypoint, search_dir)
         raise InvalidJobError([*error.problems, *import_problems]) from None
 
-    # A relative path of the initial weights starts at the job file, not where the processes run.
-    problems = []
     spec = job.spec
+    launcher = choose_launcher(spec, launcher)
+    problems = [_problem(draft, *problem) for problem in find_pod_problems(spec)]
+
+    # A relative path of the initial weights starts at the job file, not where the processes run.
     weights = spec.task.initial_weights
     if search_dir is not None and weights and not Path(weights).is_absolute():
         file = search_dir / weights
@@ -84,7 +91,8 @@ def check_draft_and_entrypoint(
         except EntrypointError as error:
             problems.append(_problem(draft, ("spec", "task", "script", "path"), str(error)))
     else:
-        context = Context(**context_arguments(make_welcome(spec, "")), data_dir=data_dir)
+        data = data_of_worker(data_directory(spec), 0) if with_data else None
+        context = Context(**context_arguments(make_welcome(spec, "")), data_dir=data)
         problems += _task_problems(draft, entrypoint, search_dir, context, launcher)
     if problems:
         raise InvalidJobError(problems)
@@ -106,12 +114,6 @@ def _add_codebook(draft: Draft, job_dir: Path | None) -> None:
     extension = extension_for(draft, job_dir)
     if extension is not None:
         extension.add_codebook(draft, job_dir, data_directory())
-
-
-def data_directory() -> Path | None:
-    """Return the directory of the dataset, from ``FEDCORE_DATA``."""
-    folder = os.environ.get("FEDCORE_DATA")
-    return Path(folder) if folder else None
 
 
 def _read_entrypoint(draft: Draft) -> str | None:
@@ -139,5 +141,5 @@ def _task_problems(
     return [_problem(draft, field, failure.message)]
 
 
-def _problem(draft: Draft, field: tuple[str, ...], message: str) -> Problem:
-    return Problem.at(draft.location(field), ".".join(field), message)
+def _problem(draft: Draft, field: FieldPath, message: str) -> Problem:
+    return Problem.at(draft.location(field), show_field(field), message)

@@ -36,6 +36,7 @@ from fedcore.runs.csv_tables import Tables, metric_columns, with_all_columns
 from fedcore.runs.directory import RunDirectoryError
 from fedcore.runs.model_files import publish_models_so_far
 from fedcore.spec.field_types import MAX_JOB_NAME_LENGTH
+from fedcore.spec.literals import canonical_text
 from fedcore.spec.loading import InvalidJobError
 
 if TYPE_CHECKING:
@@ -188,7 +189,7 @@ def run(
         "spec.seed": seed,
     }
     for name, value in (parameters or {}).items():
-        fields[f'spec.task.parameters["{name}"]'] = None if value is None else str(value)
+        fields[f'spec.task.parameters["{name}"]'] = _as_parameter(value)
     function_name = getattr(task, "__name__", "").lower()
     hyphenated = re.sub("[^a-z0-9]+", "-", function_name)
     job_name = hyphenated[:MAX_JOB_NAME_LENGTH].strip("-") or "python"
@@ -542,6 +543,15 @@ def _make_importable(
     entrypoint, module_files = task_module(definition, module)
     files.update(module_files)
     return entrypoint
+
+
+def _as_parameter(value: Any) -> str | None:
+    """Return the text that a job file with this value of a parameter would have."""
+    if value is None:
+        return None
+    if hasattr(value, "tolist"):  # a number or an array of NumPy
+        value = value.tolist()
+    return str(canonical_text(value))
 
 
 def _to_assignments(fields: Mapping[str, object]) -> tuple[tuple[str, str], ...]:

@@ -6,12 +6,13 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from fedcore._util.files.data_path import is_per_worker
 from fedcore._util.files.project import walk_project
 from fedcore.jobs.errors import UNREACHABLE, JobError
 from fedcore.jobs.interface import RunRequest
+from fedcore.jobs.local.environment import data_directory
 from fedcore.jobs.local.plan import RunOptions, load_local_job, open_plan
 from fedcore.jobs.local.runner import run_job
-from fedcore.jobs.local.validation import data_directory
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.reporting.views.choose_view import ViewOptions, open_view
 from fedcore.runs.summary import RunSummary
@@ -51,7 +52,8 @@ class LocalRunner:
         data = data_directory()
         if data is None:
             return None
-        data = data.resolve()
+        # With a folder for each worker, look at the folder that contains them all.
+        data = next(path for path in (data, *data.parents) if not is_per_worker(path)).resolve()
         # The folder may contain the project, and with it the runs of this sweep.
         paths = walk_project(data, read_ignore_files=False) if data.is_dir() else [data]
         files = version.select_data(path for path in paths if path.is_file())

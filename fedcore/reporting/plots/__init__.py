@@ -29,8 +29,8 @@ PLOTS: dict[str, Callable[[RunHistory], Figure | None]] = {
     "epochs": worker_round_trips.epochs,
     "bytes": rounds.traffic,
 }
-"""Plots of the operations by file name, in the order of the report. A plot without data is left
-out."""
+"""Plots of the operations by file name, in the order of the report. A plot without data, or with
+nothing but a constant, is left out."""
 
 
 def draw(history: RunHistory) -> dict[str, dict[str, bytes]]:

@@ -41,7 +41,7 @@ _MARKS = {
 
 
 def quorum(history: RunHistory) -> Figure | None:
-    """Draw accepted, late and required updates, or return None if there is no data."""
+    """Draw accepted, late and required updates, or return None if all rounds were complete."""
     if not history.rounds:
         return None
     numbers = [row["round"] for row in history.rounds]
@@ -50,6 +50,9 @@ def quorum(history: RunHistory) -> Figure | None:
     late = [float(late_by_round.get(number, 0)) for number in numbers]
     required = [row["required"] for row in history.rounds]
     selected = [row["participants"] for row in history.rounds]
+    is_uneventful = accepted == selected and len(set(accepted)) == 1 and not any(late)
+    if is_uneventful:
+        return None
     figure, axes = style.titled_axes("Updates and quorum", 3.2)
     style.columns(axes, numbers, accepted, color=style.BLUE, label="accepted")
     if any(late):
@@ -117,10 +120,10 @@ def _duration_if(outcome: Outcome, row: Mapping[str, Any]) -> float:
 
 
 def traffic(history: RunHistory) -> Figure | None:
-    """Draw the bytes transferred in each round, or return None if there is no data."""
+    """Draw the bytes transferred in each round, or return None if they hardly vary."""
     sent = _by_round(history, "bytes_sent")
     received = _by_round(history, "bytes_received")
-    if not sent and not received:
+    if not (_varies(sent) or _varies(received)):
         return None
     scale, unit = byte_unit(max([*sent.values(), *received.values()]))
     figure, axes = style.titled_axes("Transferred data", 3.0)
@@ -133,6 +136,12 @@ def traffic(history: RunHistory) -> Figure | None:
     style.legend(axes)
     style.limit_rounds(axes, [*sent, *received])
     return figure
+
+
+def _varies(bytes_by_round: dict[int, float]) -> bool:
+    """Return whether the rounds differ, apart from the first, which includes the initial model."""
+    later = [value for number, value in bytes_by_round.items() if number > 1]
+    return bool(later) and min(later) < 0.99 * max(later)
 
 
 def _by_round(history: RunHistory, column: str) -> dict[int, float]:

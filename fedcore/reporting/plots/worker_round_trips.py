@@ -105,7 +105,7 @@ def _heatmap(history: RunHistory, quantity: _Quantity) -> Figure | None:
         return None
     # If all values are equal and there are no stragglers to mark, a heatmap would show nothing.
     if not quantity.marks_stragglers and np.nanmin(values) == np.nanmax(values):
-        return _draw_constant(values, round_numbers, quantity)
+        return None
 
     # Choose the workers to show, and make the figure tall enough for their rows.
     worst_first = history.worker_totals()
@@ -145,17 +145,6 @@ def _name_stragglers(axes: Axes, names: Sequence[str]) -> None:
             label.set_fontweight("bold")
     remark = f"stragglers: {first_names(names, 3)}" if names else "no stragglers"
     axes.set_xlabel(f"round        {remark}")
-
-
-def _draw_constant(
-    values: npt.NDArray[np.float64], numbers: Sequence[int], quantity: _Quantity
-) -> Figure:
-    """Draw only the upper plot, for a value that is the same for all workers and rounds."""
-    figure, axes = style.titled_axes(f"{quantity.title}:\nalways {np.nanmax(values):g}", 2.2)
-    _draw_band(axes, values, numbers, quantity, logarithmic=False)
-    axes.tick_params(labelbottom=True)
-    style.limit_rounds(axes, numbers)
-    return figure
 
 
 def _values(

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count, first_names, metric_value, printable
-from fedcore.protocol.events import SiteEvaluated
+from fedcore.protocol.events import RoundClosed, SiteEvaluated, VersionEvaluated
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import (
     BEST_MODEL,
@@ -270,7 +270,7 @@ def _sums(summary: RunSummary) -> list[str]:
 def _sources(summary: RunSummary) -> list[str]:
     """Say how the final metrics were computed, and how many simulated clients they cover."""
     if not summary.metrics:
-        return []
+        return _advise_on_metrics(summary)
     names_by_source: dict[str, list[str]] = {}
     for name in main_first(summary.metrics, summary.main_metric):
         source = metric_source(
@@ -279,10 +279,11 @@ def _sources(summary: RunSummary) -> list[str]:
             summary.evaluators,
             summary.metrics_noisy,
             summary.metrics_server,
+            in_words=True,
         )
         names_by_source.setdefault(source, []).append(printable(name))
     parts = [
-        f"{source}: {first_names(names, _SEVERAL)}" for source, names in names_by_source.items()
+        f"{first_names(names, _SEVERAL)}: {source}" for source, names in names_by_source.items()
     ]
     if summary.metrics_clients:
         coverage = f"validated on {count(summary.metrics_clients, 'simulated client')}"
@@ -290,6 +291,23 @@ def _sources(summary: RunSummary) -> list[str]:
             coverage += ", not on those without training samples"
         parts.append(coverage)
     return [f"  Metrics {' · '.join(parts)}"]
+
+
+def _advise_on_metrics(summary: RunSummary) -> list[str]:
+    """Say how to get a metric, if a job has succeeded without any sign of whether it learns."""
+    run_dir = Path(summary.run_dir)
+    # A private job withholds its metrics, and an analysis has results instead.
+    has_other_outcome = summary.epsilon is not None or result_files(run_dir)
+    if summary.phase != Phase.SUCCEEDED or has_other_outcome:
+        return []
+    was_evaluated = any(read_events(run_dir / EVENTS, VersionEvaluated))
+    rounds = read_events(run_dir / EVENTS, RoundClosed)
+    if was_evaluated or any(one.train_loss is not None or one.train_metrics for one in rounds):
+        return []
+    return [
+        "  Metrics none; in a script, call fedcore.log(loss=loss), or pass evaluate= to "
+        "fedcore.epochs; in a task, define evaluate()"
+    ]
 
 
 def _intervals(summary: RunSummary) -> list[str]:

@@ -291,7 +291,7 @@ class LiveState:
         if self.opened is None:
             return self.status
         elapsed = stopwatch((now - self.opened).total_seconds(), decimals=1)
-        return f"{elapsed}, {self.accepted} of {count(self.required, 'update')}"
+        return f"{elapsed}, {count(self.accepted, 'update')} ({self.required} needed)"
 
     @property
     def labels(self) -> dict[str, str]:
@@ -531,8 +531,11 @@ def describe_size(spec: Spec) -> list[str]:
     workers = count(trainers, "worker")
     if evaluators:
         workers += f" and {count(evaluators, 'evaluator')}"
-    updates = f"{required(quorum, trainers)} of {sample_size(quorum, trainers)}"
-    parts = [workers, f"quorum {updates} ({quorum.percent} %)", count(spec.rounds, "round")]
+    needed = required(quorum, trainers)
+    selected = sample_size(quorum, trainers)
+    # A percentage would hide that a quorum of 75 % needs all of three workers.
+    updates = f"{needed} of {selected}" if needed < selected else f"all {selected}"
+    parts = [workers, f"a round needs {updates}", count(spec.rounds, "round")]
     if spec.simulation is not None:
         clients = count(spec.simulation.clients, "simulated client", commas=True)
         parts.append(f"{clients}, {spec.simulation.sample_size:,} in a round")

@@ -130,7 +130,7 @@ def _progress(state: LiveState, now: datetime, width: int) -> RenderableType:
     if state.main_metric is not None:
         versions = sorted(state.main_values)
         values = [state.main_values[version] for version in versions]
-        latest = f"{metric_value(values[-1])} (v{versions[-1]})"
+        latest = f"{metric_value(values[-1])} (round {versions[-1]})"
         line.append(f"    {printable(state.main_metric)} {latest} ")
         line.append(sparkline(values), style="cyan")
     remaining = state.remaining(now)
@@ -148,7 +148,7 @@ def _other_metrics(state: LiveState) -> str:
     best = state.best_version
     parts = []
     if best in state.main_values:
-        parts.append(f"best {metric_value(state.main_values[best])} (v{best})")
+        parts.append(f"best {metric_value(state.main_values[best])} (round {best})")
     others = {
         name: state.metrics[name]
         for name in main_first(state.metrics, None)

@@ -60,17 +60,15 @@ _KEYS_BY_EVENT = {
     "round_progressed": ("round", "done", "left_s", "awaited"),
     "round_closed": (
         "round",
-        "outcome",
         "accepted",
-        "required",
         "clients",
         "stragglers",
         "duration_s",
-        "version",
         "metrics",
         "epsilon",
     ),
-    "run_finished": ("phase", "reason", "message", "metrics", "best_version", "run_dir"),
+    "evaluated": ("round", "metrics"),
+    "run_finished": ("phase", "reason", "message", "run_dir"),
 }
 """Fields that a text line shows; ``metrics`` stands for the first few of them by name. Other events
 show all."""
@@ -119,18 +117,22 @@ class PlainView:
         if isinstance(event, VersionEvaluated):
             self._remember_evaluation(event)
         is_restart = isinstance(event, WorkerRegistered) and event.kind == "restart"
-        if not (self._verbose or event.event in _IMPORTANT or is_restart):
+        has_own_line = isinstance(event, VersionEvaluated) and not self._json
+        if not (self._verbose or event.event in _IMPORTANT or is_restart or has_own_line):
             return
 
         fields = event.to_json()
         if isinstance(event, RunFinished):
             fields["run_dir"] = self._run_dir
-        # An evaluation has no line of its own, but is shown with the next end of a round or run.
-        if isinstance(event, RoundClosed | RunFinished):
-            fields |= self._evaluation
         if self._json:
+            # For programs, the end of a round or run carries the latest evaluation.
+            if isinstance(event, RoundClosed | RunFinished):
+                fields |= self._evaluation
             text = json.dumps(fields, ensure_ascii=False, default=str)
         else:
+            # A model is evaluated during the next round, so name the round that has produced it.
+            if isinstance(event, VersionEvaluated):
+                fields |= {"round": event.version, "metrics": self._evaluation["metrics"]}
             text = line(fields, self._rounds)
         print(text, file=sys.stderr, flush=True)
 
@@ -173,9 +175,9 @@ def line(event: Mapping[str, Any], rounds: int) -> str:
             # In a fixed selection, "metrics" stands for one field per evaluated or training metric.
             parts += _metric_fields(value or {}, "")
             parts += _metric_fields(event.get("train_metrics") or {}, TRAIN_PREFIX)
-        elif value in (None, "", [], {}):
+        elif value in (None, "", [], {}) or (key, value) == ("stragglers", 0):
             continue
-        elif key == "round" and kind == "round_closed":
+        elif key == "round" and kind in {"round_closed", "evaluated"}:
             parts.append(f"round={value}/{rounds}")
         else:
             parts.append(f"{key}={_text(value)}")

@@ -32,6 +32,25 @@ _SERVER_METADATA = (
 """Additional ``metadata`` fields that `kubectl get -o yaml` writes."""
 
 
+_POD_FIELDS = frozenset(
+    {
+        "affinity",
+        "imagePullSecrets",
+        "initContainers",
+        "containers",
+        "nodeSelector",
+        "priorityClassName",
+        "runtimeClassName",
+        "schedulerName",
+        "securityContext",
+        "serviceAccountName",
+        "tolerations",
+        "volumes",
+    }
+)
+_CONTAINER_FIELDS = frozenset({"env", "envFrom", "imagePullPolicy", "resources", "volumeMounts"})
+
+
 def parse_job(data: dict[str, Any], source: str) -> FederatedJob:
     """Validate a job that is already parsed. ``source`` replaces the file name in errors.
 
@@ -136,10 +155,32 @@ def _drop_unknown_fields(draft: Draft, value: Any, path: FieldPath) -> Any:
     return result
 
 
+def _find_pod_field(parent: FieldPath, name: str) -> str | None:
+    """Return where a field of a Kubernetes pod belongs, if a job has one beside its template."""
+    if parent not in {("spec", "workers"), ("spec", "coordinator")}:
+        return None
+    section = parent[-1]
+    role = "worker" if section == "workers" else "coordinator"
+    template = f"spec.{section}.template.spec"
+    if role == "worker" and name in {"gpu", "gpus", "cpu", "memory"}:
+        return "set spec.workers.resources, for example to {limits: {nvidia.com/gpu: 1}}"
+    if role == "worker" and name in {"volumes", "volumeMounts"}:
+        return f"mount data with spec.workers.data, and other volumes in {template}"
+    if name in _POD_FIELDS:
+        return f"move it to {template}.{name}"
+    if name in _CONTAINER_FIELDS:
+        return f"move it to the container named {role} in {template}.containers"
+    return None
+
+
 def _refuse_field(
     draft: Draft, parent: FieldPath, name: str, siblings: dict[Any, Any], field_names: list[str]
 ) -> None:
     """Add the error for an unknown field, with a guess at what was meant."""
+    place = _find_pod_field(parent, name)
+    if place is not None:
+        draft.add((*parent, name), f"unknown field; {place}")
+        return
     # Only the operator writes the status.
     allowed = [field_name for field_name in field_names if field_name != "status"]
     suggestion = schema.closest_word(name, allowed)

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import yaml
 
 from fedcore.spec import KIND
-from fedcore.spec.field_schema import FieldPath, show_field
+from fedcore.spec.field_schema import FieldPath, literal_kind, show_field
+from fedcore.spec.literals import PARAMETER, canonical_text, find_spelling_problem, is_boolean_word
 from fedcore.spec.loading.errors import Problem, SourceLocation, invalid_file
 
 if TYPE_CHECKING:
@@ -26,6 +27,8 @@ _MAX_VALUES = 100_000
 """Maximum number of values after aliases are expanded, because nested aliases could fill the
 memory."""
 
+_LITERAL_SECTIONS = frozenset({"parameters", "args", "env"})
+"""The fields whose values may be `fedcore.spec.literals`."""
 _TAG_PREFIX = "tag:yaml.org,2002:"
 _NULL = re.compile(r"~|null|Null|NULL|")
 _TRUE = re.compile(r"(?i:true|yes|on)")
@@ -197,6 +200,16 @@ class NodeReader:
             return self._read_mapping(node, path)
         return [self.read(item, (*path, position)) for position, item in enumerate(node.value)]
 
+    def _read_field(self, node: yaml.Node, path: FieldPath, name_node: yaml.Node) -> Any:
+        """Return the value of a mapping's field. A parameter is always text."""
+        value = self.read(node, path, name_node)
+        return canonical_text(value) if self._literal_kind(path) == PARAMETER else value
+
+    def _literal_kind(self, path: FieldPath) -> str | None:
+        # Looking into the schema takes time, and other files of settings have none.
+        may_be_literal = not self._as_text and not _LITERAL_SECTIONS.isdisjoint(path)
+        return literal_kind(path) if may_be_literal else None
+
     def _read_mapping(self, node: yaml.MappingNode, path: FieldPath) -> dict[str, Any]:
         """Return the values of a mapping by name. A repeated name is an error, and is skipped."""
         mapping: dict[str, Any] = {}
@@ -206,7 +219,7 @@ class NodeReader:
                 continue
             field = (*path, name)
             if name not in mapping:
-                mapping[name] = self.read(value_node, field, name_node)
+                mapping[name] = self._read_field(value_node, field, name_node)
                 continue
             # The name is a duplicate. Append the problem directly, because `Draft.add` would mark
             # the field as broken, and its first value should still be validated.
@@ -221,7 +234,10 @@ class NodeReader:
         if not isinstance(node, yaml.ScalarNode):
             self._draft.add(path, "a name must be text", location)
             return None
-        if self._type_of(node) != "str":
+        is_quoted = node.style is not None
+        is_parameter = self._literal_kind((*path, node.value)) == PARAMETER
+        is_read_as_boolean = is_parameter and not is_quoted and is_boolean_word(node.value)
+        if self._type_of(node) != "str" or is_read_as_boolean:
             message = f'the name is not text; write it in quotes: "{node.value}"'
             self._draft.add((*path, node.value), message, location)
             return None
@@ -229,7 +245,6 @@ class NodeReader:
         if name is None:
             self._draft.add(path, "a name is not valid Unicode", location)
             return None
-        is_quoted = node.style is not None
         if name == "<<" and not is_quoted:
             message = "merge keys (<<) are not supported; write out the fields"
             self._draft.add((*path, name), message, location)
@@ -240,6 +255,14 @@ class NodeReader:
         """Return the value of a scalar, or add an error and return None."""
         text = node.value
         scalar_type = self._type_of(node)
+        # The API server accepts any type in such a field, so it would not catch a changed value.
+        kind = self._literal_kind(path)
+        if kind is not None and node.style is None:
+            problem = find_spelling_problem(text, kind)
+            if problem is not None:
+                self._draft.add(path, problem)
+                return text  # a valid value, so that the list around it gets no second error
+
         if scalar_type == "str":
             string = _join_surrogates(text)
             if string is None:

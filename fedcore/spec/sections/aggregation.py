@@ -12,10 +12,21 @@ from fedcore._util.files.strict_model import Model
 from fedcore.aggregation.algorithms import ALGORITHMS, SERVER_OPTIMIZERS
 from fedcore.aggregation.rule import AggregationRule
 from fedcore.spec.field_types import Name, ServerOptimizerName
+from fedcore.spec.literals import ShortParameter
 from fedcore.spec.rules import broken_rule, broken_rules, rule, rules
+
+_ELSEWHERE = {
+    "fedprox": "spec.workload.proximalMu, for example to 0.01",
+    "scaffold": "spec.strategy.entrypoint to fedcore.strategy:Scaffold",
+    "diloco": "spec.aggregation.serverOptimizer to nesterov",
+    **{name: f"spec.aggregation.serverOptimizer to {name}" for name in SERVER_OPTIMIZERS},
+}
+"""The well-known algorithms that another field turns on."""
 
 
 def _check_algorithm(value: str) -> str:
+    if value.lower() in _ELSEWHERE:
+        raise ValueError(f"for {value}, remove this field and set {_ELSEWHERE[value.lower()]}")
     if value not in ALGORITHMS:
         raise ValueError(f'unknown algorithm "{value}"; allowed: {", ".join(ALGORITHMS)}')
     return value
@@ -48,7 +59,7 @@ class Aggregation(Model):
     server_optimizer: ServerOptimizerName | None = None
     """Optimizer that steps from the global model towards the result of ``algorithm``. Without one,
     that result is the next model."""
-    parameters: dict[Name, Annotated[str, Field(max_length=256)]] = Field({}, max_length=16)
+    parameters: dict[Name, ShortParameter] = Field({}, max_length=16)
     """Parameters of the algorithm and of the server optimizer. ``trimmedmean`` has ``trim``, the
     fraction dropped at each end (default 0.2), and ``group``, the number of updates that are
     averaged first (2). ``fedavgm`` has ``learningRate`` (1) and ``momentum`` (0.9), and so does

@@ -13,9 +13,9 @@ from fedcore._util.installation import ExtensionError, load_analyses
 from fedcore.protocol.disclosure import DATASET_NAME
 from fedcore.spec.analyses import BUILT_IN_ANALYSES, AnalysisName
 from fedcore.spec.field_types import WEEK_SECONDS, YEAR_SECONDS, Name, ObjectName
+from fedcore.spec.literals import MAX_PARAMETER_CHARS, Parameter, Word
 from fedcore.spec.rules import DEPENDENT_DEFAULT, broken_rule, rule, rules
 
-MAX_PARAMETER_CHARS = 4096
 REQUIREMENT = r"""^[A-Za-z0-9][-A-Za-z0-9._,;<>=!~*+()'" \[\]]*$"""
 """A name with extras, versions and markers. It has no characters for a URL, a path or an option of
 pip."""
@@ -68,9 +68,7 @@ class ScriptSpec(Model):
         AfterValidator(_check_script_path),
     ]
     """Python file, relative to the job file or to the Python path."""
-    args: tuple[Annotated[str, Field(max_length=1024)], ...] = Field(
-        (), max_length=64, strict=False
-    )
+    args: tuple[Word, ...] = Field((), max_length=64, strict=False)
     """Its arguments. ``{index}``, ``{replicas}``, ``{data}`` and ``{seed}`` are replaced by the
     worker's index, the number of workers, the worker's data path, and ``spec.seed``. ``{epochs}``,
     or with ``workload.steps``, ``{steps}`` is replaced by the length of the whole job. ``{state}``
@@ -103,7 +101,7 @@ class TaskSpec(Model):
                 _ENTRYPOINT_OR_SCRIPT,
             ),
             rule(
-                "!has(self.script) || !has(self.parameters) || size(self.parameters) == 0",
+                "!has(self.script) || !has(self.parameters) || size(dyn(self.parameters)) == 0",
                 _SCRIPT_HAS_ARGS,
             ),
             rule(
@@ -127,10 +125,9 @@ class TaskSpec(Model):
     analysis: AnalysisName | None = None
     """Built-in analysis of tables to run instead. It brings its own strategy and number of
     rounds."""
-    parameters: dict[Name, Annotated[str, Field(max_length=MAX_PARAMETER_CHARS)]] = Field(
-        {}, max_length=64
-    )
-    """Strings that are passed to the task, for example its learning rate."""
+    parameters: dict[Name, Parameter] = Field({}, max_length=64)
+    """Values that are passed to the task, such as ``{lr: 0.1, layers: [64, 32]}``. The task gives
+    them types with ``fedcore.tasks.parse_parameters``."""
     initial_weights: str | None = Field(None, min_length=1, max_length=512)
     """Safetensors file with the initial global model, on the coordinator's machine. Relative paths
     are resolved against the job file. If unset, a worker initializes the model.
@@ -209,10 +206,8 @@ class StrategySpec(Model):
     )
     """Subclass of ``fedcore.strategy.Strategy``, as ``module:class``. On a cluster, it must be in
     the project or the workers' image. If unset, the strategy of ``task.analysis``."""
-    parameters: dict[Name, Annotated[str, Field(max_length=MAX_PARAMETER_CHARS)]] = Field(
-        {}, max_length=64
-    )
-    """Strings that are passed to the strategy. Sites do not see them."""
+    parameters: dict[Name, Parameter] = Field({}, max_length=64)
+    """Values that are passed to the strategy. Sites do not see them."""
     methods: tuple[Annotated[str, Field(max_length=64, pattern="^[A-Za-z][A-Za-z0-9_]*$")], ...] = (
         Field(("train",), min_length=1, max_length=16, strict=False)
     )

@@ -14,6 +14,7 @@ from fedcore._util.files.strict_model import Model
 from fedcore.protocol.site_labels import site_label
 from fedcore.spec.field_types import Image, JobName, ObjectName, PublicKey
 from fedcore.spec.indexes import parse_indexes
+from fedcore.spec.literals import Word
 from fedcore.spec.rules import broken_rule, broken_rules, rule, rules
 
 if TYPE_CHECKING:
@@ -31,6 +32,12 @@ _OPEN_OBJECT = {
 def _check_indexes(value: str) -> str:
     parse_indexes(value)
     return value
+
+
+def _check_variable(name: str) -> str:
+    if "=" in name:
+        raise ValueError(f'"{name}" is not a name; put the part after "=" into the field value')
+    return name
 
 
 def _check_volume(value: dict[str, Any]) -> dict[str, Any]:
@@ -59,6 +66,28 @@ Volume = Annotated[
     ),
     AfterValidator(_check_volume),
 ]
+
+
+class EnvironmentVariable(Model):
+    """An environment variable, as in a Kubernetes container."""
+
+    model_config = ConfigDict(
+        json_schema_extra=rules(rule("!self.name.contains('=')", "a name cannot contain ="))
+    )
+
+    name: Annotated[str, Field(min_length=1, max_length=253), AfterValidator(_check_variable)]
+    """Name of the variable."""
+    value: Word | None = None
+    """Its value. ``$(NAME)`` is replaced by the value of an earlier variable in the list."""
+    value_from: dict[str, Any] | None = None
+    """Source of the value on Kubernetes, such as a ``secretKeyRef``. Elsewhere, the worker inherits
+    the variable from your shell."""
+
+    @model_validator(mode="after")
+    def _check_source(self) -> Self:
+        if self.value is not None and self.value_from is not None:
+            raise ValueError("set value or valueFrom, not both")
+        return self
 
 
 class DataEntry(Model):
@@ -104,8 +133,8 @@ class DataEntry(Model):
     """Labels of the node to run on. Not needed for local volumes, which select their node
     themselves."""
     resources: dict[str, Any] | None = None
-    """Resource requests and limits of the worker's container. If unset, those of
-    ``workers.template`` apply."""
+    """Resource requests and limits of the worker's container. They take precedence over
+    ``workers.resources``."""
 
     @model_validator(mode="after")
     def _check_mount(self) -> Self:
@@ -170,8 +199,16 @@ class Workers(Model):
     """
     image: Image | None = None
     """Container image of the workers. If unset, the image in the job's profile is used."""
+    resources: dict[str, Any] | None = None
+    """Resource requests and limits of each worker's container, such as ``{limits:
+    {nvidia.com/gpu: 1}}`` (Kubernetes only). For each resource, they take precedence over the
+    profile and ``template``, and an entry of ``data`` takes precedence over them."""
+    env: tuple[EnvironmentVariable, ...] | None = Field(None, max_length=64, strict=False)
+    """Environment variables of the workers, on a cluster and on your own machines, but never at a
+    site. They take precedence over the profile, ``template`` and your shell."""
     template: dict[str, Any] | None = None
-    """Pod template of the workers. It is merged over secure defaults."""
+    """Pod template of the workers, for anything else. It is merged over secure defaults. The
+    worker's container is called ``worker``."""
     data: tuple[DataEntry, ...] = Field((), max_length=64, strict=False)
     """Per-worker volumes and node placement (Kubernetes only)."""
     state_claim_template: dict[str, Any] | None = None
@@ -202,6 +239,13 @@ class Workers(Model):
     max_restarts_per_worker: int = Field(3, ge=0, le=100)
     """Number of times a worker is restarted after failures. Disruptions, such as an eviction or a
     lost node, do not count."""
+
+    @property
+    def container_settings(self) -> dict[str, Any]:
+        """``resources`` and ``env``, as fields of a Kubernetes container."""
+        return self.model_dump(
+            mode="json", by_alias=True, exclude_none=True, include={"resources", "env"}
+        )
 
     @property
     def trainers(self) -> int:

@@ -1,10 +1,10 @@
 """The demo task: handwritten digits, divided among the workers.
 
 Its entrypoints are ``fedcore.tasks.mnist:task``, a small convolutional network in PyTorch, and
-``fedcore.tasks.mnist:numpy_task``, a multilayer perceptron that needs only numpy. `paced_task`
-is the latter, slowed down for demos. `load_mnist` returns the images, for tasks of your own.
+``fedcore.tasks.mnist:numpy_task``, a multilayer perceptron that needs only numpy. `load_mnist`
+returns the images, for tasks of your own.
 
-All take these parameters:
+Both take these parameters:
 
 - ``learningRate``: 0.05 by default, or 0.1 with numpy.
 - ``momentum``: at least 0 and below 1; 0.5 by default, or 0.9 with numpy.
@@ -21,9 +21,8 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore.tasks.mnist.dataset import load_mnist
 from fedcore.tasks.mnist.mlp import numpy_task
-from fedcore.tasks.mnist.paced import paced_task
 
-__all__ = ["load_mnist", "numpy_task", "paced_task", "task"]
+__all__ = ["load_mnist", "numpy_task", "task"]
 
 if TYPE_CHECKING:
     from fedcore.tasks.mnist.cnn import task

@@ -13,7 +13,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from fedcore.tasks.entrypoint import checked_by
-from fedcore.tasks.mnist.settings import check, load_shares, read_settings
+from fedcore.tasks.mnist.settings import MnistSettings, check, load_shares
+from fedcore.tasks.parameters import parse_parameters
 from fedcore.tasks.torch.private_task import PrivateTorchTask
 from fedcore.tasks.torch.task import TorchTask
 
@@ -43,7 +44,7 @@ def task(context: Context) -> TorchTask:
     InvalidParameterError
         A parameter is unknown or out of bounds, or the files of the full dataset are missing.
     """
-    settings = read_settings(context, learning_rate=0.05, momentum=0.5)
+    settings = parse_parameters(MnistSettings, context.parameters)
     train, validation = load_shares(context, settings)
 
     def optimizer(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:

@@ -5,34 +5,41 @@ For machines without PyTorch, and for tests: a worker starts in a fraction of a 
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
+from pydantic import PositiveFloat  # noqa: TC002 - the annotations are read at run time
 
 from fedcore.metrics import accuracy, mean
 from fedcore.tasks.batches import Batches
 from fedcore.tasks.entrypoint import checked_by
-from fedcore.tasks.mnist.settings import MnistSettings, check, load_shares, read_settings
+from fedcore.tasks.mnist.settings import MnistSettings, Momentum, check, load_shares
+from fedcore.tasks.parameters import parse_parameters
 from fedcore.tasks.task import Evaluated, Trained, Weights, Work
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from fedcore.tasks.context import Context
-    from fedcore.tasks.mnist.dataset import Digits
     from fedcore.tasks.private_steps import PrivateSteps
 
 
 Floats = NDArray[np.float32]
 
-LEARNING_RATE = 0.1
-MOMENTUM = 0.9
-
 _INPUTS = 784
 _HIDDEN = 64
 _CLASSES = 10
 _EVAL_BATCH_SIZE = 1000
+
+
+@dataclass(frozen=True)
+class PerceptronSettings(MnistSettings):
+    """The parameters, with defaults that suit the perceptron."""
+
+    learning_rate: PositiveFloat = 0.1
+    momentum: Momentum = 0.9
 
 
 @checked_by(check)
@@ -54,9 +61,7 @@ def numpy_task(context: Context) -> DigitsPerceptron:
     InvalidParameterError
         A parameter is unknown or out of bounds, or the files of the full dataset are missing.
     """
-    settings = read_settings(context, learning_rate=LEARNING_RATE, momentum=MOMENTUM)
-    train, validation = load_shares(context, settings)
-    return DigitsPerceptron(settings, train, validation, private=context.private)
+    return DigitsPerceptron(context, parse_parameters(PerceptronSettings, context.parameters))
 
 
 class DigitsPerceptron:
@@ -69,10 +74,10 @@ class DigitsPerceptron:
     adds_proximal_term = True
     partial_work = True
 
-    def __init__(
-        self, settings: MnistSettings, train: Digits, validation: Digits, *, private: bool = False
-    ) -> None:
-        self._private = private
+    def __init__(self, context: Context, settings: MnistSettings) -> None:
+        train, validation = load_shares(context, settings)
+        self._private = context.private
+        self._proximal_mu = context.terms.proximal_mu
         self._settings = settings
         self._images = _scale(train.images)
         self._labels = train.labels
@@ -153,7 +158,7 @@ class DigitsPerceptron:
         """Update ``weights`` and ``velocity`` by one step of SGD with momentum."""
         rate = np.float32(self._settings.learning_rate)
         momentum = np.float32(self._settings.momentum)
-        mu = np.float32(self._settings.proximal_mu)
+        mu = np.float32(self._proximal_mu)
         for name, loss_gradient in gradients.items():
             gradient = loss_gradient
             if mu:

@@ -4,62 +4,38 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import numpy as np
+from pydantic import Field, PositiveFloat, PositiveInt
 
 from fedcore.tasks.errors import InvalidParameterError, MnistFilesError
 from fedcore.tasks.mnist.dataset import Digits, count_training_images, load_mnist
-from fedcore.tasks.parameters import Parameters
-from fedcore.tasks.partition import Partition, evaluation_share, parse_partition
+from fedcore.tasks.parameters import parse_parameters
+from fedcore.tasks.partition import evaluation_share, parse_partition
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator
 
     from fedcore.tasks.context import Context
 
+Momentum = Annotated[float, Field(ge=0, lt=1)]
 
-@dataclass(frozen=True, slots=True)
+
+@dataclass(frozen=True)
 class MnistSettings:
-    """The parameters of an MNIST task."""
+    """The parameters of an MNIST task, which `fedcore.tasks.mnist` describes.
 
-    learning_rate: float
-    batch_size: int
-    momentum: float
-    proximal_mu: float
-    partition: Partition
-    dataset: str
-    images: str
-    """As in the job; checked when the size of the dataset is known."""
-
-
-def read_settings(
-    context: Context, *, learning_rate: float, momentum: float, extra_names: Sequence[str] = ()
-) -> MnistSettings:
-    """Read the job's parameters, which `fedcore.tasks.mnist` lists.
-
-    ``learning_rate`` and ``momentum`` are the task's defaults. ``extra_names`` are further
-    parameters, which the task reads itself.
-
-    Raises
-    ------
-    InvalidParameterError
-        A parameter is unknown or out of bounds.
+    The defaults are those of the convolutional network.
     """
-    parameters = Parameters(context.parameters)
-    settings = MnistSettings(
-        learning_rate=parameters.number("learningRate", learning_rate, above=0),
-        batch_size=parameters.integer("batchSize", 32, at_least=1),
-        momentum=parameters.number("momentum", momentum, at_least=0, below=1),
-        proximal_mu=context.terms.proximal_mu,
-        partition=parse_partition(parameters.text("partition", "random")),
-        dataset=parameters.choice("dataset", "shipped", ("shipped", "full")),
-        images=parameters.text("images", ""),
-    )
-    for name in extra_names:
-        parameters.text(name, "")  # makes the name known
-    parameters.finish()
-    return settings
+
+    learning_rate: PositiveFloat = 0.05
+    batch_size: PositiveInt = 32
+    momentum: Momentum = 0.5
+    partition: str = "random"
+    dataset: Literal["shipped", "full"] = "shipped"
+    images: str = ""
+    """It is checked when the size of the dataset is known."""
 
 
 def load_shares(context: Context, settings: MnistSettings) -> tuple[Digits, Digits]:
@@ -80,7 +56,7 @@ def load_shares(context: Context, settings: MnistSettings) -> tuple[Digits, Digi
     if context.evaluate_only:
         return mnist.train.take(np.zeros(0, np.int64)), mnist.test
     images = _count_images(settings, context.replicas, len(mnist.train))
-    share = settings.partition.share(
+    share = parse_partition(settings.partition).share(
         mnist.train.labels,
         samples=images,
         index=context.index,
@@ -91,13 +67,12 @@ def load_shares(context: Context, settings: MnistSettings) -> tuple[Digits, Digi
     return mnist.train.take(share), mnist.test.take(validation)
 
 
-def check(context: Context, extra_names: Sequence[str] = ()) -> None:
+def check(context: Context) -> None:
     """Check the parameters and the folder of the full dataset without reading any image.
 
-    It raises `InvalidParameterError` where `read_settings` or `load_shares` would.
+    It raises `InvalidParameterError` where `parse_parameters` or `load_shares` would.
     """
-    # Any valid defaults will do, because the settings are not used for training.
-    settings = read_settings(context, learning_rate=0.1, momentum=0.0, extra_names=extra_names)
+    settings = parse_parameters(MnistSettings, context.parameters)
     with _as_parameter_error(settings.dataset):
         total = count_training_images(settings.dataset, context.data_dir)
     _count_images(settings, context.replicas, total)
@@ -110,7 +85,7 @@ def _count_images(settings: MnistSettings, replicas: int, total: int) -> int:
         allowed = f"a whole number from {replicas} (one for each worker) to {total}"
         raise InvalidParameterError("images", settings.images, allowed)
     images = int(text)
-    settings.partition.check(samples=images, replicas=replicas)
+    parse_partition(settings.partition).check(samples=images, replicas=replicas)
     return images
 
 

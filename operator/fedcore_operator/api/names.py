@@ -9,6 +9,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING
 
 from fedcore.spec import API_VERSION
+from fedcore.spec.pod_checks import LABEL_PREFIX
 
 if TYPE_CHECKING:
     from fedcore_operator.api.job import StoredJob
@@ -22,8 +23,6 @@ CONTROLLER_NAME = "fedcore.dev/operator"
 FIELD_MANAGER = "fedcore-operator"
 """Field manager of everything that the operator creates or applies."""
 
-LABEL_PREFIX = "fedcore.dev/"
-"""Prefix of labels and annotations that are reserved for the operator."""
 JOB_LABEL = f"{LABEL_PREFIX}job"
 ROLE_LABEL = f"{LABEL_PREFIX}role"
 INDEX_LABEL = f"{LABEL_PREFIX}index"

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, TypeGuard
 from fedcore._util.text import first_names
 from fedcore.protocol.reasons import EndReason
 from fedcore.spec.immutability import POD_FIELDS
+from fedcore.spec.pod_checks import find_lost_state, find_pod_problems
 from fedcore.spec.retained_claim import UID_LABEL
 from fedcore_operator.api.conditions import (
     ConditionType,
@@ -35,7 +36,6 @@ from fedcore_operator.controller.continuation import START_OVER, asks_to_continu
 from fedcore_operator.controller.job_policy import forbidden_fields
 from fedcore_operator.controller.kueue.refusals import queue_problems
 from fedcore_operator.controller.observation import DryRunResult
-from fedcore_operator.resources.template_merge import template_problems
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -92,8 +92,8 @@ def needs_dry_run(job: Job | RejectedJob, settings: OperatorSettings) -> TypeGua
 
 def pod_refusal(job: Job, settings: OperatorSettings) -> DryRunResult | None:
     """Return why the operator must not create pods for a spec; None if it may."""
-    if problems := template_problems(job.spec):
-        return DryRunResult(Reason.INVALID_POD_TEMPLATE, "; ".join(problems))
+    if mistakes := [*find_pod_problems(job.spec), *find_lost_state(job.spec)]:
+        return DryRunResult(Reason.INVALID_POD_TEMPLATE, "; ".join(map(str, mistakes)))
     if problems := forbidden_fields(job, settings):
         return DryRunResult(Reason.JOB_FORBIDDEN, "; ".join(problems))
     return None

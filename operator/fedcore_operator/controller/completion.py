@@ -145,7 +145,8 @@ def _end(
 
     # The status is not updated after the end, so it would show for ever how many workers happened
     # to be left at this moment.
-    workers = status.workers.model_copy(update={"active": 0, "ready": 0, "display": "-"})
+    display = f"0/{status.workers.desired}"
+    workers = status.workers.model_copy(update={"active": 0, "ready": 0, "display": display})
     coordinator = status.coordinator.model_copy(update={"ready": False})
     return without_outlook(status).model_copy(
         update={"completion_time": now, "coordinator": coordinator, "workers": workers}

@@ -288,20 +288,20 @@ def _more_memory(job: Job, index: int | None, limit: str) -> tuple[str, ...]:
     doubled = re.sub(r"^\d+", lambda number: str(2 * int(number[0])), limit)
     new_limit = f"resources.limits.memory={doubled}"
     if index is None:
-        return _change_container("coordinator", job.spec.coordinator.template, new_limit)
+        return _change_coordinator(job.spec.coordinator.template, new_limit)
 
-    # The last data entry that limits a worker's memory wins over the others and over the template.
+    # The last data entry that limits a worker's memory wins over all other settings.
     for position, entry in reversed(list(enumerate(job.spec.workers.data))):
         limits = (entry.resources or {}).get("limits") or {}
         if "memory" in limits and index in parse_indexes(entry.indexes):
             return (f"spec.workers.data[{position}].{new_limit}",)
-    return _change_container("worker", job.spec.workers.template, new_limit)
+    return (f"spec.workers.{new_limit}",)
 
 
-def _change_container(role: str, template: dict[str, Any] | None, change: str) -> tuple[str, ...]:
-    """Return the changes to the spec that apply a change to a role's container in its template."""
-    section = "workers" if role == "worker" else role
-    path = f"spec.{section}.template.spec.containers"
+def _change_coordinator(template: dict[str, Any] | None, change: str) -> tuple[str, ...]:
+    """Return the changes to the spec that apply a change to the coordinator's container."""
+    role = "coordinator"
+    path = "spec.coordinator.template.spec.containers"
     containers = (template or {}).get("spec", {}).get("containers", [])
     for position, container in enumerate(containers):
         if container.get("name") == role:

@@ -12,10 +12,10 @@ from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any
 
 from fedcore.spec import parse_indexes
+from fedcore.spec.pod_checks import containers_of
 from fedcore_operator.api.names import Role
 from fedcore_operator.api.profiles import find_profile, matches_any, profile_name
 from fedcore_operator.resources.checkpoint_volume import has_checkpoint_volume
-from fedcore_operator.resources.template_merge import containers_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -48,7 +48,7 @@ def forbidden_fields(job: Job, settings: OperatorSettings) -> list[str]:
 
     Each is a sentence with the field, its value and the rule.
 
-    `fedcore_operator.resources.template_merge.template_problems` must have found nothing.
+    `fedcore.spec.pod_checks.find_pod_problems` must have found nothing.
     """
     if job.namespace == settings.operator_namespace:
         return [
@@ -259,6 +259,7 @@ class _Policy:
                         f"{path}.imagePullSecrets[{position}].name", entry.get("name"), "secrets"
                     )
             yield from self._check_secrets(path, pod)
+        yield from self._check_secrets("spec.workers", job.spec.workers.container_settings)
         for position, data in enumerate(job.spec.workers.data):
             yield from self._check_secrets(f"spec.workers.data[{position}].volume", data.volume)
 
@@ -285,6 +286,10 @@ class _Policy:
         yield from self._check_template(
             "spec.workers.template", workers.template or {}, Role.WORKER
         )
+        if self._templates == "none":
+            for field, value in workers.container_settings.items():
+                rule = "leaves resources and variables to the profile"
+                yield self._problem(f"spec.workers.{field}", value, rule)
         yield from self._check_name(
             "spec.workers.stateClaimName", workers.state_claim_name, "claims"
         )
@@ -313,6 +318,8 @@ class _Policy:
         yield from _mount_problems(spec.workers.data)
         if spec.task.script is not None:
             yield from self._check_name("spec.task.script.path", spec.task.script.path, "scripts")
+        for number, entry in enumerate(spec.workers.env or ()):
+            yield from self._check_name(f"spec.workers.env[{number}].name", entry.name, "variables")
         for part, pod in _pod_specs(job).items():
             for position, container in enumerate(pod.get("containers", [])):
                 path = f"spec.{part}.template.spec.containers[{position}].env"

@@ -57,12 +57,16 @@ def count_workers(status: Status, job: Job, observed: Observation, now: datetime
         "selector": ",".join(f"{key}={value}" for key, value in labels.items()),
     }
     # A job that has ended has no workers, even if some of their pods have yet to exit.
-    if not is_finished(status):
+    if is_finished(status):
+        update["display"] = f"0/{replicas}"
+    else:
         counts = _count(status, job, observed, now, replicas)
         update |= counts._asdict() | {"display": f"{counts.ready}/{replicas}"}
     workers = status.workers.model_copy(update=update)
+    restarts = workers.restarts + status.coordinator.restarts
+    disruptions = workers.disruptions + status.coordinator.disruptions
     return status.model_copy(
-        update={"workers": workers, "restarts": workers.restarts + status.coordinator.restarts}
+        update={"workers": workers, "restarts": restarts, "replaced_pods": restarts + disruptions}
     )
 
 

@@ -26,7 +26,15 @@ if TYPE_CHECKING:
 
 
 _OPERATOR_FIELDS: dict[str, Any] = {
-    "workers": {"template", "data", "image", "state_claim_template", "state_claim_name"},
+    "workers": {
+        "template",
+        "data",
+        "image",
+        "resources",
+        "env",
+        "state_claim_template",
+        "state_claim_name",
+    },
     "coordinator": {"template": True, "image": True, "checkpoint": {"when_deleted", "ephemeral"}},
     "profile": True,
     "resume_count": True,

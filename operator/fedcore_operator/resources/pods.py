@@ -1,5 +1,8 @@
 """The pods of a job: secure defaults, then the job's profile, then its pod template.
 
+A worker then gets ``workers.resources`` and ``workers.env``, and last its entries of
+``workers.data``.
+
 They are bare pods, not Jobs or a StatefulSet: the operator decides and counts every restart, the
 coordinator and the workers follow different rules, and a single worker can come back into an open
 round while the others train on.
@@ -216,6 +219,8 @@ def worker_pod(
     pod = add_project(job, settings, pod)
     pod = _add_profile(pod, profile.workers)
     pod = strategic_merge(pod, job.spec.workers.template or {})
+    settings_of_job = {"name": str(Role.WORKER), **job.spec.workers.container_settings}
+    pod = strategic_merge(pod, {"spec": {"containers": [settings_of_job]}})
     pod = add_data(job, index, pod, str(Role.WORKER))
     pod = protect_read_only_volumes(pod)
     pod = _add_limits(pod, profile, profile.workers)

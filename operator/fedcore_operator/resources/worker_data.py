@@ -61,7 +61,7 @@ def distinct_workers(job: Job) -> tuple[int, ...]:
     indexes = set(range(workers.replicas)).union(*ranges) - workers.site_slots
     # A job that has only sites gets pods of its template when it is scaled up, and that edit has no
     # dry run.
-    if workers.template and not indexes:
+    if (workers.template or workers.container_settings) and not indexes:
         return (workers.replicas,)
     return tuple(group[0] for group in group_by_entries(job, indexes))
 

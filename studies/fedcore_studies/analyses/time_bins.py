@@ -16,8 +16,8 @@ from fedcore_studies.analyses.regression.selection import list_warnings, select_
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-    from fedcore.tasks.parameters import Parameters
     from fedcore.tasks.task import Weights
+    from fedcore_studies.analyses.base.parameter_reader import ParameterReader
     from fedcore_studies.analyses.base.rows import SiteRows
     from fedcore_studies.analyses.regression.blocks import Floats
 
@@ -35,7 +35,7 @@ class BinnedFollowUp(Analysis):
 
     has_competing_risks = False
 
-    def configure(self, parameters: Parameters) -> None:
+    def configure(self, parameters: ParameterReader) -> None:
         """Read the formula, the bins and the confidence level."""
         self.formula = read_formula(
             parameters, self.schema, _check_formula, has_competing_risks=self.has_competing_risks
@@ -98,7 +98,7 @@ def _check_formula(formula: ModelFormula) -> None:
             raise ValueError("curves have no reference; the codebook orders the groups")
 
 
-def read_bin_ends(parameters: Parameters) -> Floats:
+def read_bin_ends(parameters: ParameterReader) -> Floats:
     """Return the ends of the bins as float64 of shape (bins,). The first has only the time 0."""
     for name in ("binWidth", "maxTime"):
         if not parameters.text(name, ""):

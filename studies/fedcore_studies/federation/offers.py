@@ -34,7 +34,8 @@ from fedcore.protocol.strategy import FILE_NAME
 from fedcore.protocol.work_terms import MAX_STEPS, WorkTerms
 from fedcore.spec import StudySpec
 from fedcore.spec.analyses import find_protocol
-from fedcore.spec.sections.task import MAX_PARAMETER_CHARS, REQUIREMENT
+from fedcore.spec.literals import MAX_PARAMETER_CHARS
+from fedcore.spec.sections.task import REQUIREMENT
 from fedcore_studies.disclosure_level import has_custom_strategy
 
 if TYPE_CHECKING:

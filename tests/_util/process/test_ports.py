@@ -48,7 +48,7 @@ def test_two_runs_do_not_get_the_same_although_neither_listens_yet(free):
 
 
 def test_a_port_asked_for_and_in_use_is_refused(taken):
-    with pytest.raises(PortInUseError, match=f"port {taken} on 127.0.0.1 is in use"):
+    with pytest.raises(PortInUseError, match=f"port {taken} is in use"):
         reserve(taken, 1)
 
 

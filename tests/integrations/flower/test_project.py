@@ -54,7 +54,7 @@ def test_a_node_has_its_partition_and_its_own_values():
         "path": "/data/part-1",
         "gpu": 1,
     }
-    with pytest.raises(InvalidParameterError, match="FEDCORE_DATA"):
+    with pytest.raises(InvalidParameterError, match="--data"):
         node_config(parameters, 1, 4, None)
 
 

@@ -100,7 +100,7 @@ def notes():
 
 @pytest.fixture
 def submit(namespace, notes, tmp_path):
-    init("mnist", tmp_path)
+    init("mnist", tmp_path, "numpy")
     os.utime(tmp_path / "mnist/job.yaml", (0, 0))
     backend = KubernetesBackend(Target(), notes)
     backend.kubectl = namespace

@@ -28,7 +28,7 @@ def test_a_result_has_the_best_round_and_does_not_claim_how_a_metric_was_compute
         "✔ Succeeded: NoImprovement after 6 rounds in 50.0 s · f1 0.500 · accuracy 0.900"
     )
     assert "  Best    f1 0.750 in round 3" in lines
-    assert "mean of sites" not in "".join(lines)
+    assert "averaged over" not in "".join(lines)
 
 
 def test_a_failure_has_its_counts_but_not_the_metrics_of_an_earlier_model():

@@ -25,7 +25,7 @@ from tests.cluster.places import REPOSITORY
 
 @pytest.fixture
 def project(tmp_path):
-    assert init("mine", tmp_path) == 0
+    assert init("mine", tmp_path, "numpy") == 0
     return tmp_path / "mine"
 
 

@@ -118,8 +118,6 @@ def test_a_signal_at_the_end_of_a_run_stops_the_sweep():
 
 @pytest.mark.slow
 def test_a_misspelled_parameter_is_named_when_its_run_fails():
-    check = "p = Parameters(context.parameters); p.text('step', ''); p.finish(); self.step ="
-    Path("task.py").write_text(TASK.replace("self.step =", check))
     assert "unknown" in sweep(f"--grid={STEP}s=1", code=1)
 
 

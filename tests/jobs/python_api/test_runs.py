@@ -19,11 +19,12 @@ from support.runs import assert_no_request_failed, wait_for_end
 
 TASK = """
 import threading
+from dataclasses import make_dataclass
 
 import numpy as np
 
 import fedcore
-from fedcore.tasks import Evaluated, Parameters, Trained, checked_by
+from fedcore.tasks import Evaluated, Trained, checked_by, parse_parameters
 
 
 class Steps:
@@ -48,9 +49,8 @@ class Steps:
 
 
 def step_of(context):
-    parameters = Parameters(context.parameters)
-    step = parameters.number("step", 1.0)
-    parameters.finish()
+    settings = make_dataclass("Settings", [("step", float, 1.0)])
+    step = parse_parameters(settings, context.parameters).step
     return step
 
 

@@ -135,7 +135,7 @@ def test_a_job_that_has_succeeded_shows_its_reason_and_no_leftover_workers():
     run = Run().train()
     run.kill_for_memory("worker-1-1")
     status = run.end("Completed")
-    assert (status.reason, status.workers.display, status.problems) == ("Completed", "-", ())
+    assert (status.reason, status.workers.display, status.problems) == ("Completed", "0/3", ())
     assert "1 worker restart" in run.why()
     assert "What to do" not in run.why()
 

@@ -6,13 +6,13 @@ import pytest
 
 from fedcore.client.options import WorkerOptions
 from fedcore.coordinator.config import CoordinatorOptions
+from fedcore.spec.pod_checks import COORDINATOR_ENV, RESERVED_PATHS, WORKER_ENV
 from fedcore_operator.resources.pods import (
     coordinator_pod,
     dry_run_manifests,
     resolve_images,
     worker_pod,
 )
-from fedcore_operator.resources.template_merge import COORDINATOR_ENV, RESERVED_PATHS, WORKER_ENV
 from support.operator_objects import SETTINGS, UID, make_job, make_settings, make_status
 
 SECURITY = {

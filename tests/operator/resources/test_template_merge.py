@@ -2,8 +2,8 @@
 
 import pytest
 
-from fedcore_operator.resources.template_merge import strategic_merge, template_problems
-from support.operator_objects import make_spec
+from fedcore_operator.resources.template_merge import strategic_merge
+from support.operator_objects import make_spec, template_problems
 
 
 @pytest.mark.parametrize(
@@ -175,7 +175,14 @@ def test_template_problems(template, message):
             id="other variables",
         ),
         pytest.param(
-            {"spec": {"containers": [{"name": "other", "env": [{"name": "FEDCORE_INDEX"}]}]}},
+            {
+                "spec": {
+                    "containers": [
+                        {"name": "worker"},
+                        {"name": "other", "env": [{"name": "FEDCORE_INDEX"}]},
+                    ]
+                }
+            },
             id="variables of a sidecar",
         ),
         pytest.param(

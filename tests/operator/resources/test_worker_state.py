@@ -5,9 +5,8 @@ import pytest
 from fedcore.client.options import WorkerOptions
 from fedcore.privacy.task_runner import budget_options
 from fedcore_operator.resources.pods import dry_run_manifests, resolve_images, worker_pod
-from fedcore_operator.resources.template_merge import template_problems
 from fedcore_operator.resources.worker_state import state_claim
-from support.operator_objects import SETTINGS, make_job
+from support.operator_objects import SETTINGS, make_job, template_problems
 
 
 @pytest.mark.parametrize(

@@ -42,7 +42,7 @@ def test_a_run_that_succeeded(tmp_path, monkeypatch):
             "✔ Succeeded: 10 rounds in 19.8 s · accuracy 0.974 · loss 0.081 · quorum in 10 of 10 "
             "rounds · 3 late updates · 1 worker restart"
         ),
-        "  Metrics mean of sites: accuracy, loss",
+        "  Metrics accuracy, loss: averaged over the workers' own values",
         "  Model   runs/a/model.safetensors",
         "  Data    runs/a/  rounds.csv",
         "  Next    fedcore init my-project",
@@ -129,7 +129,8 @@ def test_the_main_metric_is_first_with_its_best_round_and_each_metric_has_its_so
     assert " s · roc_auc 0.635 · loss 0.500 · test_loss 2e-05 · " in lines[0]
     assert lines[1:3] == [
         (
-            "  Metrics pooled: roc_auc · mean of sites: loss · test set: test_loss · validated on "
+            "  Metrics roc_auc: computed on all workers' validation data together · loss: averaged "
+            "over the workers' own values · test_loss: computed on the test set · validated on "
             "10 simulated clients"
         ),
         "  Best    best.safetensors  roc_auc 0.641 in round 7",

@@ -60,9 +60,9 @@ def test_render_shows_round_and_workers():
     )
     text = drawn(board)
     assert "Round 7/10" in text
-    assert "1.4 s, 1 of 2 updates" in text
-    assert "dice 0.934 (v6)" in text
-    assert "best 0.950 (v5) · loss 0.250" in text
+    assert "1.4 s, 1 update (2 needed)" in text
+    assert "dice 0.934 (round 6)" in text
+    assert "best 0.950 (round 5) · loss 0.250" in text
     assert "worker-0    ● done" in text
     assert "0.41 s  6.00 epochs" in text
     assert "worker-2    ✕ lost      exit 137, restart 1 of 3 in 8 s" in text
@@ -118,7 +118,7 @@ def test_evaluators_are_no_part_of_the_quorum():
             "quorum": {"percent": 60},
         }
     )
-    assert describe_size(spec) == ["3 workers and 2 evaluators", "quorum 2 of 3 (60 %)", "4 rounds"]
+    assert describe_size(spec) == ["3 workers and 2 evaluators", "a round needs 2 of 3", "4 rounds"]
     state = LiveState.begin(4, 5, spec.quorum, evaluators=2)
     state.feed(make_event("worker_registered", worker="worker-3", attempt=1, kind="new"))
     assert "only evaluates" in drawn(state)

@@ -67,10 +67,11 @@ EVENTS = [
 ]
 LINES = """\
 09:11:03 run_started job=mnist workers=5 required=4 rounds=10
-09:11:03 round_closed round=2/10 outcome=quorum accepted=4 required=4 stragglers=1 duration_s=2.004 version=1 accuracy=0.871
+09:11:03 evaluated round=1/10 accuracy=0.871
+09:11:03 round_closed round=2/10 accepted=4 stragglers=1 duration_s=2.004
 09:11:03 worker_registered worker=worker-2 attempt=2 kind=restart samples=5
-09:11:03 run_finished phase=Succeeded reason=Completed accuracy=0.871 run_dir=/runs/a
-"""  # noqa: E501
+09:11:03 run_finished phase=Succeeded reason=Completed run_dir=/runs/a
+"""
 
 
 def show(seen, events=EVENTS):

@@ -348,7 +348,7 @@ def test_the_model_is_found_in_a_run_at_a_hub_in_a_copy_from_a_cluster_and_at_a_
 def test_other_and_damaged_models_are_refused(files, tmp_path):
     trees, path = load_file(train("boosting-binary", files)), tmp_path / "model.safetensors"
     for weights, text in (
-        ({"w": np.zeros(1)}, "load its weights in your own code"),
+        ({"w": np.zeros(1)}, "load it into your network with"),
         (trees | {"left": np.ones_like(trees["left"])}, "damaged"),
     ):
         save_file(weights, path)

@@ -13,8 +13,8 @@ from fedcore.protocol.auth.keys import (
 )
 from fedcore.protocol.messages import MAX_WORKERS
 from fedcore.spec import Site, StudySpec
+from fedcore.spec.literals import MAX_PARAMETER_CHARS
 from fedcore.spec.loading import parse_job
-from fedcore.spec.sections.task import MAX_PARAMETER_CHARS
 from fedcore_studies.federation.hub_signatures import read_offers, sign_offers
 from fedcore_studies.federation.offers import MAX_OFFER_BYTES, Offer, UnreadableOffer
 

@@ -11,6 +11,7 @@ spec:
     plural: federatedjobs
     singular: federatedjob
     shortNames: [fj]
+    categories: [all]
   scope: Namespaced
   versions:
   - name: v1alpha1
@@ -23,7 +24,7 @@ spec:
     - name: Round
       type: string
       jsonPath: .status.progress.display
-    - name: Workers
+    - name: Ready
       type: string
       jsonPath: .status.workers.display
     - name: Quorum
@@ -32,12 +33,12 @@ spec:
     - name: Metric
       type: string
       jsonPath: .status.progress.metricDisplay
-    - name: Best
+    - name: Best-Round
       type: integer
       jsonPath: .status.progress.best.round
-    - name: Restarts
+    - name: Replaced-Pods
       type: integer
-      jsonPath: .status.restarts
+      jsonPath: .status.replacedPods
     - name: Reason
       type: string
       jsonPath: .status.reason
@@ -102,8 +103,7 @@ spec:
                         maxItems: 64
                         default: []
                         items:
-                          type: string
-                          maxLength: 1024
+                          x-kubernetes-preserve-unknown-fields: true
                         x-kubernetes-list-type: atomic
                       processes:
                         description: Processes that ``torchrun`` starts for each worker, such as one per GPU. If unset, the script runs as one process without ``torchrun``.
@@ -116,13 +116,11 @@ spec:
                     type: string
                     enum: [statistics, regression, validation, curves, incidence, boosting]
                   parameters:
-                    description: Strings that are passed to the task, for example its learning rate.
+                    description: 'Values that are passed to the task, such as ``{lr: 0.1, layers: [64, 32]}``. The task gives them types with ``fedcore.tasks.parse_parameters``.'
                     type: object
                     maxProperties: 64
                     default: {}
-                    additionalProperties:
-                      type: string
-                      maxLength: 4096
+                    x-kubernetes-preserve-unknown-fields: true
                   initialWeights:
                     description: Safetensors file with the initial global model, on the coordinator's machine. Relative paths are resolved against the job file. If unset, a worker initializes the model.
                     type: string
@@ -157,7 +155,7 @@ spec:
                 - message: set exactly one of entrypoint, script and analysis
                   rule: '[has(self.entrypoint), has(self.script), has(self.analysis)].exists_one(given, given)'
                 - message: a script takes no parameters; use script.args
-                  rule: '!has(self.script) || !has(self.parameters) || size(self.parameters) == 0'
+                  rule: '!has(self.script) || !has(self.parameters) || size(dyn(self.parameters)) == 0'
                 - message: initialWeightsSha256 needs initialWeights
                   rule: '!has(self.initialWeightsSha256) || has(self.initialWeights)'
               strategy:
@@ -170,13 +168,11 @@ spec:
                     pattern: ^[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*$
                     maxLength: 256
                   parameters:
-                    description: Strings that are passed to the strategy. Sites do not see them.
+                    description: Values that are passed to the strategy. Sites do not see them.
                     type: object
                     maxProperties: 64
                     default: {}
-                    additionalProperties:
-                      type: string
-                      maxLength: 4096
+                    x-kubernetes-preserve-unknown-fields: true
                   methods:
                     description: Methods of the task that the strategy may call. Sites approve this list. With only ``train``, the job can use compression, clipping, baselines and scripts.
                     type: array
@@ -582,8 +578,37 @@ spec:
                     type: string
                     minLength: 1
                     maxLength: 512
+                  resources:
+                    description: 'Resource requests and limits of each worker''s container, such as ``{limits: {nvidia.com/gpu: 1}}`` (Kubernetes only). For each resource, they take precedence over the profile and ``template``, and an entry of ``data`` takes precedence over them.'
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                  env:
+                    description: Environment variables of the workers, on a cluster and on your own machines, but never at a site. They take precedence over the profile, ``template`` and your shell.
+                    type: array
+                    maxItems: 64
+                    items:
+                      description: An environment variable, as in a Kubernetes container.
+                      type: object
+                      properties:
+                        name:
+                          description: Name of the variable.
+                          type: string
+                          minLength: 1
+                          maxLength: 253
+                        value:
+                          description: Its value. ``$(NAME)`` is replaced by the value of an earlier variable in the list.
+                          x-kubernetes-preserve-unknown-fields: true
+                        valueFrom:
+                          description: Source of the value on Kubernetes, such as a ``secretKeyRef``. Elsewhere, the worker inherits the variable from your shell.
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
+                      required: [name]
+                      x-kubernetes-validations:
+                      - message: a name cannot contain =
+                        rule: '!self.name.contains(''='')'
+                    x-kubernetes-list-type: atomic
                   template:
-                    description: Pod template of the workers. It is merged over secure defaults.
+                    description: Pod template of the workers, for anything else. It is merged over secure defaults. The worker's container is called ``worker``.
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
                   data:
@@ -658,7 +683,7 @@ spec:
                             type: string
                             maxLength: 63
                         resources:
-                          description: Resource requests and limits of the worker's container. If unset, those of ``workers.template`` apply.
+                          description: Resource requests and limits of the worker's container. They take precedence over ``workers.resources``.
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
                       required: [indexes]
@@ -906,9 +931,7 @@ spec:
                     type: object
                     maxProperties: 16
                     default: {}
-                    additionalProperties:
-                      type: string
-                      maxLength: 256
+                    x-kubernetes-preserve-unknown-fields: true
                   maxNorm:
                     description: Maximum L2 norm of an update's delta from the global model, over all trained tensors. A larger update is rejected with the reason ``norm``. By default, a value is rejected only if it is 2**100 times larger than both 1 and every value of its tensor in the global model.
                     type: number
@@ -1192,8 +1215,6 @@ spec:
               rule: self.workers.evaluators == self.workers.replicas || has(self.rounds) || has(self.task.analysis)
             - message: a job in which all workers are evaluators needs task.initialWeights, and has no rounds
               rule: '!(self.workers.evaluators == self.workers.replicas) || has(self.task.initialWeights) && !has(self.rounds)'
-            - message: a script gets {steps} if the job has workload.steps, and otherwise {epochs}
-              rule: '!has(self.task.script) || !has(self.task.script.args) || !self.task.script.args.exists(word, word.contains(has(self.workload.steps) ? ''{epochs}'' : ''{steps}''))'
             - message: a strategy needs an entrypoint
               rule: '!has(self.strategy) || has(self.strategy.entrypoint) || has(self.task.analysis)'
             - message: quorum.minWorkers must not be greater than workers.replicas, without the evaluators
@@ -1206,85 +1227,85 @@ spec:
               rule: '(has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0) || !has(self.transport.exactBytes)'
             - message: workers.replicas must not be greater than the number of simulated clients in a round
               rule: '!has(self.simulation) || self.workers.replicas - self.workers.evaluators <= self.simulation.clients && (!has(self.simulation.clientsPerRound) || self.workers.replicas - self.workers.evaluators <= self.simulation.clientsPerRound)'
-            - message: 'aggregation.algorithm trimmedmean cannot be used with secure aggregation: it needs the weights of each update, but the coordinator sees only their sum; change it, or set security.secureAggregation.mode to "off"'
+            - message: aggregation.algorithm trimmedmean cannot be used with secure aggregation, because the coordinator sees only the sum of the updates; change it, or set security.secureAggregation.mode to "off"
               rule: '!(has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''] && (has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0))'
-            - message: 'aggregation.algorithm median cannot be used with secure aggregation: it needs the weights of each update, but the coordinator sees only their sum; change it, or set security.secureAggregation.mode to "off"'
+            - message: aggregation.algorithm median cannot be used with secure aggregation, because the coordinator sees only the sum of the updates; change it, or set security.secureAggregation.mode to "off"
               rule: '!(has(self.aggregation.algorithm) && self.aggregation.algorithm in [''median''] && (has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0))'
-            - message: 'privacy.unit client cannot be used with secure aggregation: it currently needs the weights of each update, but the coordinator sees only their sum; change it, or set security.secureAggregation.mode to "off"'
+            - message: privacy.unit client cannot be used with secure aggregation yet, because the coordinator sees only the sum of the updates; change it, or set security.secureAggregation.mode to "off"
               rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && (has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0))'
-            - message: 'secure aggregation cannot be used with simulation: it currently needs a worker for each client, but a worker trains many clients; change it, or set security.secureAggregation.mode to "off"'
+            - message: secure aggregation cannot be used with simulation yet, because a simulation trains many clients in one worker; change it, or set security.secureAggregation.mode to "off"
               rule: '!((has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0) && has(self.simulation))'
-            - message: 'quorum.workersPerRound cannot be used with simulation: it needs a worker for each client, but a worker trains many clients; use simulation.clientsPerRound'
+            - message: quorum.workersPerRound cannot be used with simulation, because a simulation trains many clients in one worker; use simulation.clientsPerRound
               rule: '!(has(self.quorum.workersPerRound) && has(self.simulation))'
-            - message: 'workload.policy balanced cannot be used with simulation: it needs slow workers to stop early and get more weight, but a simulation does not model speed; set workload.policy to fixed'
+            - message: workload.policy balanced cannot be used with simulation, because a simulation does not model speed; set workload.policy to fixed
               rule: '!(has(self.workload.policy) && self.workload.policy in [''balanced''] && has(self.simulation))'
-            - message: 'workers.sites cannot be used with simulation: it needs a worker for each client, but a worker trains many clients; remove one of the two'
+            - message: workers.sites cannot be used with simulation, because a simulation trains many clients in one worker; remove one of the two
               rule: '!(has(self.workers.sites) && size(self.workers.sites) > 0 && has(self.simulation))'
-            - message: 'task.script cannot be used with simulation: it needs a worker for each client, but a worker trains many clients; write the script as a task (task.entrypoint)'
+            - message: task.script cannot be used with simulation, because a simulation trains many clients in one worker; write the script as a task (task.entrypoint)
               rule: '!(has(self.task.script) && has(self.simulation))'
-            - message: 'privacy.unit client cannot be used with aggregation.algorithm trimmedmean: it needs the sum of the updates, but trimmedmean compares the updates with each other; remove one of the two'
+            - message: privacy.unit client cannot be used with aggregation.algorithm trimmedmean, because trimmedmean needs single updates, not their sum; remove one of the two
               rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''])'
-            - message: 'workload.policy balanced cannot be used with aggregation.algorithm trimmedmean: it needs slow workers to stop early and get more weight, but trimmedmean ignores weights; set workload.policy to fixed'
+            - message: workload.policy balanced cannot be used with aggregation.algorithm trimmedmean, because trimmedmean cannot weight updates that had less work; set workload.policy to fixed
               rule: '!(has(self.workload.policy) && self.workload.policy in [''balanced''] && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''])'
-            - message: 'privacy.unit client cannot be used with aggregation.algorithm median: it needs the sum of the updates, but median compares the updates with each other; remove one of the two'
+            - message: privacy.unit client cannot be used with aggregation.algorithm median, because median needs single updates, not their sum; remove one of the two
               rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''median''])'
-            - message: 'workload.policy balanced cannot be used with aggregation.algorithm median: it needs slow workers to stop early and get more weight, but median ignores weights; set workload.policy to fixed'
+            - message: workload.policy balanced cannot be used with aggregation.algorithm median, because median cannot weight updates that had less work; set workload.policy to fixed
               rule: '!(has(self.workload.policy) && self.workload.policy in [''balanced''] && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''median''])'
-            - message: 'aggregation.maxNorm cannot be used with privacy.unit client: it needs to publish something about the norm of each update, but client-level privacy publishes only the noisy mean, for which privacy.clip limits each update; remove one of the two'
+            - message: aggregation.maxNorm cannot be used with privacy.unit client, because client-level privacy publishes only the noisy mean, for which privacy.clip limits each update; remove one of the two
               rule: '!(has(self.aggregation.maxNorm) && has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''])'
-            - message: 'privacy.metrics cannot be used with privacy.unit client: it needs workers that add noise themselves, but with client-level privacy, only the coordinator adds noise; remove it, or use privacy.revealMetrics for public data'
+            - message: privacy.metrics cannot be used with privacy.unit client, because with client-level privacy, only the coordinator adds noise; remove it, or use privacy.revealMetrics for public data
               rule: '!(has(self.privacy) && has(self.privacy.metrics) && size(self.privacy.metrics) > 0 && has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''])'
-            - message: 'quorum.workersPerRound cannot be used with privacy.unit client: it needs a sample of fixed size that may be published, but client-level privacy needs a secret sample of random size; use simulation.clientsPerRound'
+            - message: quorum.workersPerRound cannot be used with privacy.unit client, because client-level privacy needs a secret sample of random size; use simulation.clientsPerRound
               rule: '!(has(self.quorum.workersPerRound) && has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''])'
-            - message: 'privacy.revealMetrics cannot be used with privacy.unit record or patient: it needs to publish exact metrics, but those would reveal records; use privacy.metrics instead, such as [{name: accuracy, max: 1}]'
+            - message: 'privacy.revealMetrics cannot be used with privacy.unit record or patient, because exact metrics would reveal records; use privacy.metrics instead, such as [{name: accuracy, max: 1}]'
               rule: '!(has(self.privacy) && has(self.privacy.revealMetrics) && self.privacy.revealMetrics != false && has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''record'', ''patient''])'
-            - message: 'task.script cannot be used with privacy.unit record or patient: it currently needs to take its own optimizer steps, but FedCore has to add noise to each step; write the script as a task (task.entrypoint)'
+            - message: task.script cannot be used with privacy.unit record or patient yet, because FedCore has to add noise to each step; write the script as a task (task.entrypoint)
               rule: '!(has(self.task.script) && has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''record'', ''patient''])'
-            - message: 'aggregation.algorithm other than fedavg cannot be used with strategy: it needs the coordinator to compute the next global model, but a strategy does that itself; remove one of the two'
+            - message: aggregation.algorithm other than fedavg cannot be used with strategy, because a strategy computes the next model itself; remove one of the two
               rule: '!(has(self.aggregation.algorithm) && self.aggregation.algorithm != ''fedavg'' && (has(self.task.analysis) || has(self.strategy)))'
-            - message: 'aggregation.serverOptimizer cannot be used with strategy: it needs the coordinator to compute the next global model, but a strategy does that itself; remove one of the two'
+            - message: aggregation.serverOptimizer cannot be used with strategy, because a strategy computes the next model itself; remove one of the two
               rule: '!(has(self.aggregation.serverOptimizer) && (has(self.task.analysis) || has(self.strategy)))'
-            - message: 'privacy.unit client cannot be used with strategy: it currently needs the coordinator to compute the next global model, but a strategy does that itself; remove one of the two'
+            - message: privacy.unit client cannot be used with strategy yet, because a strategy computes the next model itself; remove one of the two
               rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && (has(self.task.analysis) || has(self.strategy)))'
-            - message: 'privacy cannot be used with strategy.methods other than train: it needs all replies to come from train, but other methods add no noise; remove one of the two'
+            - message: privacy cannot be used with strategy.methods other than train, because only train adds noise; remove one of the two
               rule: '!(has(self.privacy) && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
-            - message: 'aggregation.weighting equal cannot be used with strategy.methods other than train: it needs to choose the weight of each reply, but the statistics of other methods need the true weights; remove one of the two'
+            - message: aggregation.weighting equal cannot be used with strategy.methods other than train, because the statistics of other methods need the true weights; remove one of the two
               rule: '!(has(self.aggregation.weighting) && self.aggregation.weighting in [''equal''] && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
-            - message: 'aggregation.clipNorm cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
+            - message: aggregation.clipNorm cannot be used with a strategy that does more than train, because such a strategy's replies need not be trained models; remove one of the two
               rule: '!(has(self.aggregation.clipNorm) && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
-            - message: 'transport.compression cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
+            - message: transport.compression cannot be used with a strategy that does more than train, because such a strategy's replies need not be trained models; remove one of the two
               rule: '!(has(self.transport.compression) && self.transport.compression != false && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
-            - message: 'aggregation.maxNorm cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
+            - message: aggregation.maxNorm cannot be used with a strategy that does more than train, because such a strategy's replies need not be trained models; remove one of the two
               rule: '!(has(self.aggregation.maxNorm) && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
-            - message: 'privacy.unit client cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
+            - message: privacy.unit client cannot be used with a strategy that does more than train, because such a strategy's replies need not be trained models; remove one of the two
               rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
-            - message: 'evaluation.baselines cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
+            - message: evaluation.baselines cannot be used with a strategy that does more than train, because such a strategy's replies need not be trained models; remove one of the two
               rule: '!(has(self.evaluation.baselines) && self.evaluation.baselines != false && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
-            - message: 'workload.policy balanced cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; set workload.policy to fixed'
+            - message: workload.policy balanced cannot be used with a strategy that does more than train, because such a strategy's replies need not be trained models; set workload.policy to fixed
               rule: '!(has(self.workload.policy) && self.workload.policy in [''balanced''] && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
-            - message: 'task.script cannot be used with a strategy that does more than train: it needs replies that are trained models, but such a strategy''s replies may be anything; write the script as a task (task.entrypoint)'
+            - message: task.script cannot be used with a strategy that does more than train, because such a strategy's replies need not be trained models; write the script as a task (task.entrypoint)
               rule: '!(has(self.task.script) && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
-            - message: 'evaluation.baselines cannot be used with privacy: it needs to train and evaluate without noise, but the privacy budget does not cover that; remove one of the two'
+            - message: evaluation.baselines cannot be used with privacy, because the privacy budget covers only the job's own noisy training; remove one of the two
               rule: '!(has(self.evaluation.baselines) && self.evaluation.baselines != false && has(self.privacy))'
-            - message: 'workload.policy balanced cannot be used with privacy: it needs slow workers to stop early and get more weight, but the noise is calibrated for the full work and the usual weights; set workload.policy to fixed'
+            - message: workload.policy balanced cannot be used with privacy, because the noise is calibrated for the full work and the usual weights; set workload.policy to fixed
               rule: '!(has(self.workload.policy) && self.workload.policy in [''balanced''] && has(self.privacy))'
-            - message: 'strategy.entrypoint fedcore.strategy:Scaffold cannot be used with privacy: it needs to train and evaluate without noise, but the privacy budget does not cover that; remove one of the two'
+            - message: strategy.entrypoint fedcore.strategy:Scaffold cannot be used with privacy, because the privacy budget covers only the job's own noisy training; remove one of the two
               rule: '!(has(self.strategy) && has(self.strategy.entrypoint) && self.strategy.entrypoint in [''fedcore.strategy:Scaffold''] && has(self.privacy))'
-            - message: 'evaluation.target cannot be used with evaluation.everyRounds 0: it needs to stop training after an evaluation, but only the final model is evaluated; remove one of the two'
+            - message: evaluation.target cannot be used with evaluation.everyRounds 0, because only the final model is evaluated; remove one of the two
               rule: '!(has(self.evaluation.target) && has(self.evaluation.everyRounds) && self.evaluation.everyRounds in [0])'
-            - message: 'evaluation.patience cannot be used with evaluation.everyRounds 0: it needs to stop training after an evaluation, but only the final model is evaluated; remove one of the two'
+            - message: evaluation.patience cannot be used with evaluation.everyRounds 0, because only the final model is evaluated; remove one of the two
               rule: '!(has(self.evaluation.patience) && has(self.evaluation.everyRounds) && self.evaluation.everyRounds in [0])'
-            - message: 'aggregation.clipNorm cannot be used with strategy.entrypoint fedcore.strategy:Scaffold: it needs updates that start from the global model, but SCAFFOLD''s replies also have control variates; remove one of the two'
+            - message: aggregation.clipNorm cannot be used with strategy.entrypoint fedcore.strategy:Scaffold, because SCAFFOLD's replies also have control variates; remove one of the two
               rule: '!(has(self.aggregation.clipNorm) && has(self.strategy) && has(self.strategy.entrypoint) && self.strategy.entrypoint in [''fedcore.strategy:Scaffold''])'
-            - message: 'transport.compression cannot be used with strategy.entrypoint fedcore.strategy:Scaffold: it needs updates that start from the global model, but SCAFFOLD''s replies also have control variates; remove one of the two'
+            - message: transport.compression cannot be used with strategy.entrypoint fedcore.strategy:Scaffold, because SCAFFOLD's replies also have control variates; remove one of the two
               rule: '!(has(self.transport.compression) && self.transport.compression != false && has(self.strategy) && has(self.strategy.entrypoint) && self.strategy.entrypoint in [''fedcore.strategy:Scaffold''])'
-            - message: 'aggregation.maxNorm cannot be used with strategy.entrypoint fedcore.strategy:Scaffold: it needs updates that start from the global model, but SCAFFOLD''s replies also have control variates; remove one of the two'
+            - message: aggregation.maxNorm cannot be used with strategy.entrypoint fedcore.strategy:Scaffold, because SCAFFOLD's replies also have control variates; remove one of the two
               rule: '!(has(self.aggregation.maxNorm) && has(self.strategy) && has(self.strategy.entrypoint) && self.strategy.entrypoint in [''fedcore.strategy:Scaffold''])'
-            - message: 'privacy.unit client cannot be used with strategy.entrypoint fedcore.strategy:Scaffold: it needs updates that start from the global model, but SCAFFOLD''s replies also have control variates; remove one of the two'
+            - message: privacy.unit client cannot be used with strategy.entrypoint fedcore.strategy:Scaffold, because SCAFFOLD's replies also have control variates; remove one of the two
               rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && has(self.strategy) && has(self.strategy.entrypoint) && self.strategy.entrypoint in [''fedcore.strategy:Scaffold''])'
-            - message: 'evaluation.baselines cannot be used with strategy.entrypoint fedcore.strategy:Scaffold: it needs updates that start from the global model, but SCAFFOLD''s replies also have control variates; remove one of the two'
+            - message: evaluation.baselines cannot be used with strategy.entrypoint fedcore.strategy:Scaffold, because SCAFFOLD's replies also have control variates; remove one of the two
               rule: '!(has(self.evaluation.baselines) && self.evaluation.baselines != false && has(self.strategy) && has(self.strategy.entrypoint) && self.strategy.entrypoint in [''fedcore.strategy:Scaffold''])'
-            - message: 'workload.policy balanced cannot be used with strategy.entrypoint fedcore.strategy:Scaffold: it needs slow workers to stop early and get more weight, but control variates assume the full work; set workload.policy to fixed'
+            - message: workload.policy balanced cannot be used with strategy.entrypoint fedcore.strategy:Scaffold, because control variates assume the full work; set workload.policy to fixed
               rule: '!(has(self.workload.policy) && self.workload.policy in [''balanced''] && has(self.strategy) && has(self.strategy.entrypoint) && self.strategy.entrypoint in [''fedcore.strategy:Scaffold''])'
           status:
             description: State of the job, written by the operator.
@@ -2106,7 +2127,11 @@ spec:
                     format: date-time
                 required: [reason, since]
               restarts:
-                description: Number of restarts of the coordinator and the workers.
+                description: Number of restarts of the coordinator and the workers after failures.
+                type: integer
+                minimum: 0
+              replacedPods:
+                description: Number of pods that were replaced, after a failure or a disruption.
                 type: integer
                 minimum: 0
               result:
@@ -2337,6 +2362,12 @@ spec:
         - fieldPath: .spec.workers.image
           message: spec.workers.image is immutable once the job has started, unless it is suspended or has ended
           rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(one, one.type == ''Suspended'' && one.status == ''True'') || (has(self.spec.workers.image) == has(oldSelf.spec.workers.image) && (!has(self.spec.workers.image) || self.spec.workers.image == oldSelf.spec.workers.image))'
+        - fieldPath: .spec.workers.resources
+          message: spec.workers.resources is immutable once the job has started, unless it is suspended or has ended
+          rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(one, one.type == ''Suspended'' && one.status == ''True'') || (has(self.spec.workers.resources) == has(oldSelf.spec.workers.resources) && (!has(self.spec.workers.resources) || self.spec.workers.resources == oldSelf.spec.workers.resources))'
+        - fieldPath: .spec.workers.env
+          message: spec.workers.env is immutable once the job has started, unless it is suspended or has ended
+          rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(one, one.type == ''Suspended'' && one.status == ''True'') || (has(self.spec.workers.env) == has(oldSelf.spec.workers.env) && (!has(self.spec.workers.env) || self.spec.workers.env == oldSelf.spec.workers.env))'
         - fieldPath: .spec.workers.template
           message: spec.workers.template is immutable once the job has started, unless it is suspended or has ended
           rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(one, one.type == ''Suspended'' && one.status == ''True'') || (has(self.spec.workers.template) == has(oldSelf.spec.workers.template) && (!has(self.spec.workers.template) || self.spec.workers.template == oldSelf.spec.workers.template))'

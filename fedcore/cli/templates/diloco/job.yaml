@@ -8,7 +8,7 @@ spec:
   task:
     script:
       path: train.py               # the inner steps; it also runs alone: python train.py
-      args: [--site, "{index}", --sites, "4", --steps, "{steps}"]
+      args: [--site, "{index}", --sites, 4, --steps, "{steps}"]
   aggregation:
     serverOptimizer: nesterov      # the outer step
   workload:

@@ -8,7 +8,7 @@ spec:
   task:
     entrypoint: task:task          # the function task in task.py
     parameters:
-      learningRate: "0.1"
+      learningRate: 0.1
   workload:
     epochs: 1                      # passes over a worker's data per round, for example 0.5
   quorum:

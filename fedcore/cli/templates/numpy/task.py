@@ -1,27 +1,28 @@
-"""Fit a line to points with numpy: a complete task written by hand.
+"""Fit a line to points with numpy: a complete task written by hand."""
 
-PyTorch needs less code: return `fedcore.tasks.TorchTask(module=..., optimizer=..., loss=...,
-train_data=...)` from `task`.
-"""
+from dataclasses import dataclass
 
 import numpy as np
 
-from fedcore.tasks import Batches, Evaluated, Parameters, Trained
+from fedcore.tasks import Batches, Evaluated, Trained, parse_parameters
+
+
+@dataclass
+class Settings:  # the parameters that job.yaml may set, with their types and defaults
+    learning_rate: float = 0.1
 
 
 def task(context):
     """Create the task for one worker; job.yaml names this function as task:task."""
-    parameters = Parameters(context.parameters)
-    rate = parameters.number("learningRate", 0.1, above=0)
-    parameters.finish()  # rejects any other parameter, which catches typos early
-    return Line(context, rate)
+    settings = parse_parameters(Settings, context.parameters)  # refuses misspelled parameters
+    return Line(context, settings.learning_rate)
 
 
 class Line:
     partial_work = True  # optional: `train` stops when asked to, so it suits the policy balanced
 
     def __init__(self, context, rate):
-        # The worker's own data: read it from context.data_dir (FEDCORE_DATA), or take shard
+        # The worker's own data: read it from context.data_dir (--data), or take shard
         # context.index of context.replicas.
         random = np.random.RandomState([context.seed, context.index])
         x = random.uniform(-1, 1, 250).astype(np.float32)

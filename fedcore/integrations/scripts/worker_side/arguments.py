@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from fedcore.integrations.scripts.messages import ScriptJob
 from fedcore.integrations.scripts.torchrun import requested_processes
 from fedcore.tasks.code_digest import hash_code
+from fedcore.tasks.context import HOW_TO_GIVE_DATA
 from fedcore.tasks.errors import TaskSetupError
 from fedcore.tasks.seeds import current_secret
 
@@ -25,7 +26,7 @@ _ROUNDING = 1e-9
 _IF_MISSING = {
     "{epochs}": "the job has workload.steps, or the coordinator has not sent its length",
     "{steps}": "the job has no workload.steps",
-    "{data}": "set FEDCORE_DATA, or the dataset's path in the site's policy",
+    "{data}": HOW_TO_GIVE_DATA,
 }
 
 
@@ -43,6 +44,7 @@ def describe_job(path: str, context: Context, files: Path) -> ScriptJob:
         processes=processes or 1,
         terms=context.terms,
         files=str(files),
+        data=None if context.data_dir is None else str(context.data_dir.absolute()),
         is_told_length=any("{epochs}" in word or "{steps}" in word for word in arguments),
         uses_torchrun=processes is not None,
         sum_threshold=context.sums.threshold,

@@ -326,6 +326,8 @@ def _start(folder: Path, job: ScriptJob) -> subprocess.Popen[bytes]:
         JOB_VARIABLE: job.to_json(),
         "FEDCORE_WORKER_INDEX": str(job.index),
     }
+    if job.data is not None:
+        environment["FEDCORE_DATA"] = job.data
     # A session of its own keeps a signal for the worker from looking like a crash of the script.
     return subprocess.Popen(
         command, cwd=folder, env=environment, stdin=subprocess.PIPE, start_new_session=True

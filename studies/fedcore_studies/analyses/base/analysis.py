@@ -20,7 +20,6 @@ from fedcore.strategy import Done, StrategyError
 from fedcore.tasks.disclosure_thresholds import DatasetRules
 from fedcore.tasks.entrypoint import checked_by
 from fedcore.tasks.errors import InvalidParameterError, TaskRefusedError, TaskSetupError
-from fedcore.tasks.parameters import Parameters
 from fedcore.tasks.task import Weights
 from fedcore_studies.analyses.base.account import (
     RowAccount,
@@ -28,6 +27,7 @@ from fedcore_studies.analyses.base.account import (
     decode_account,
     encode_account,
 )
+from fedcore_studies.analyses.base.parameter_reader import ParameterReader
 from fedcore_studies.analyses.base.result import FIT_FILE, RESULT_FILE, AnalysisResult
 from fedcore_studies.analyses.base.rows import Counts, SiteRows, Totals
 from fedcore_studies.analyses.base.site import AnalysisTask
@@ -184,7 +184,7 @@ class Analysis:
 
     def __init__(self, values: Mapping[str, str]) -> None:
         self.parameters = dict(values)
-        parameters = Parameters(values)
+        parameters = ParameterReader(values)
         try:
             self.codebook = Codebook.model_validate_json(parameters.text("codebook", "{}"))
             self.schema = empty_cohort(self.codebook)
@@ -205,7 +205,7 @@ class Analysis:
 
     # -- for subclasses ----------------------------------------------------------------------------
 
-    def configure(self, parameters: Parameters) -> None:
+    def configure(self, parameters: ParameterReader) -> None:
         """Read the analysis's own parameters, and set `columns`."""
 
     def prepare(self, rows: SiteRows) -> Any:

@@ -15,7 +15,7 @@ from fedcore_studies.analyses.holdout import NO_VALUES, refusing_unfit_data
 if TYPE_CHECKING:
     from fedcore.strategy import StrategyContext
     from fedcore.tasks.context import Context
-    from fedcore.tasks.parameters import Parameters
+    from fedcore_studies.analyses.base.parameter_reader import ParameterReader
     from fedcore_studies.disclosure_level import Disclosure
 
 
@@ -28,7 +28,7 @@ class Boosting(Analysis):
         "tree, and metrics of the held-out rows."
     )
 
-    def configure(self, parameters: Parameters) -> None:
+    def configure(self, parameters: ParameterReader) -> None:
         """Read the variables and the limits of the trees."""
         self.options = BoostingOptions(parameters, self.codebook)
         self.columns = list(self.options.description.categories)

@@ -11,8 +11,8 @@ from fedcore_studies.analyses.tables.encoding import ModelDescription
 
 if TYPE_CHECKING:
     from fedcore.spec.sections.codebook import Codebook
-    from fedcore.tasks.parameters import Parameters
     from fedcore.tasks.task import Weights
+    from fedcore_studies.analyses.base.parameter_reader import ParameterReader
 
 MAX_DEPTH = 12
 
@@ -20,7 +20,7 @@ MAX_DEPTH = 12
 class BoostingOptions:
     """Everything that decides what a site reveals (docs/reference/analyses.md)."""
 
-    def __init__(self, parameters: Parameters, codebook: Codebook) -> None:
+    def __init__(self, parameters: ParameterReader, codebook: Codebook) -> None:
         target = parameters.text("target", "")
         listed = parameters.text("features", "")
         features = [name.strip() for name in listed.split(",") if name.strip()]

@@ -11,7 +11,7 @@ import numpy as np
 from fedcore._util.text import count
 from fedcore.strategy import Done, Replies, Request, Strategy, StrategyContext, StrategyError
 from fedcore.tasks.errors import InvalidParameterError
-from fedcore.tasks.parameters import Parameters
+from fedcore_studies.analyses.base.parameter_reader import ParameterReader
 from fedcore_studies.analyses.base.result import AnalysisResult, ResultTable
 from fedcore_studies.analyses.boosting import bins
 from fedcore_studies.analyses.boosting.export import to_xgboost
@@ -47,7 +47,7 @@ class TreeGrowingStrategy(Strategy):
         self._options = options
         self._description = options.description
         self._category_counts = options.description.category_counts
-        parameters = Parameters(context.parameters)
+        parameters = ParameterReader(context.parameters)
         try:
             self._trees = parameters.integer("trees", 100, at_least=1)
             self._rate = parameters.number("learningRate", 0.3, above=0)

@@ -13,6 +13,7 @@ import polars as pl
 from fedcore._util.text import count
 from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.weights_file import WeightsFile
+from fedcore.runs.model_files import describe_loading
 from fedcore.spec.sections.codebook import Codebook, MeasuredVariable
 from fedcore_studies.analyses.boosting.export import to_xgboost
 from fedcore_studies.analyses.boosting.options import MAX_DEPTH
@@ -149,8 +150,8 @@ def load_model(path: Path | str) -> TableModel:
             f"{path} is damaged, or is not a model from this version of FedCore"
         ) from error
     advice = (
-        "load its weights in your own code (see docs/tutorials/your-model.md#use-the-model), or "
-        "if a script has trained it, use `fedcore export` with --project"
+        f"{describe_loading(path)}, or if a script has trained it, use `fedcore export` with "
+        "--project"
     )
     raise ValueError(f"{path} is not a regression, boosted trees or a TableNetwork; {advice}")
 

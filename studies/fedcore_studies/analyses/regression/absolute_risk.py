@@ -19,13 +19,13 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-    from fedcore.tasks.parameters import Parameters
+    from fedcore_studies.analyses.base.parameter_reader import ParameterReader
     from fedcore_studies.analyses.regression.blocks import Floats
     from fedcore_studies.analyses.regression.formula import ModelFormula
     from fedcore_studies.analyses.regression.site_model import SiteModel
 
 
-def read_times(parameters: Parameters, formula: ModelFormula) -> tuple[float, ...]:
+def read_times(parameters: ParameterReader, formula: ModelFormula) -> tuple[float, ...]:
     """Return the parameter ``times`` in ascending order, or raise `InvalidParameterError`."""
     text = parameters.text("times", "")
     allowed = f"up to {MAX_RISK_TIMES} positive numbers, in a cox model without strata()"

@@ -40,8 +40,8 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from fedcore.tasks.context import Context
-    from fedcore.tasks.parameters import Parameters
     from fedcore.tasks.task import Weights
+    from fedcore_studies.analyses.base.parameter_reader import ParameterReader
     from fedcore_studies.analyses.base.result import AnalysisResult
     from fedcore_studies.analyses.base.rows import SiteRows
     from fedcore_studies.analyses.regression.model_frame import ModelFrame
@@ -62,7 +62,7 @@ class Regression(RegressionSettings):
         "products, and the likelihood's derivatives at coefficients that the organizer chooses."
     )
 
-    def configure(self, parameters: Parameters) -> None:
+    def configure(self, parameters: ParameterReader) -> None:
         """Read the parameters, and choose the diagnostics."""
         super().configure(parameters)
         if self.weighting:

@@ -16,7 +16,7 @@ from fedcore_studies.analyses.regression.site_model import SiteModel
 if TYPE_CHECKING:
     import polars as pl
 
-    from fedcore.tasks.parameters import Parameters
+    from fedcore_studies.analyses.base.parameter_reader import ParameterReader
     from fedcore_studies.analyses.base.rows import SiteRows
     from fedcore_studies.analyses.regression.blocks import Floats
     from fedcore_studies.analyses.regression.design import Levels
@@ -73,7 +73,7 @@ class FittedModel(BaseModel):
 
 
 def read_fit(
-    parameters: Parameters, name: str, schema: pl.DataFrame
+    parameters: ParameterReader, name: str, schema: pl.DataFrame
 ) -> tuple[FittedModel, ModelFormula]:
     """Return the fit in a parameter with its formula, or raise `InvalidParameterError`."""
     try:

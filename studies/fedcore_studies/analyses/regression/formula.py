@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     import polars as pl
 
     from fedcore.spec.sections.codebook import Codebook
-    from fedcore.tasks.parameters import Parameters
+    from fedcore_studies.analyses.base.parameter_reader import ParameterReader
 
 _MAX_TERMS = 2000
 _MAX_KNOTS = 10
@@ -106,7 +106,7 @@ def columns_of(variables: Iterable[FormulaVariable]) -> list[str]:
 
 
 def read_formula(
-    parameters: Parameters,
+    parameters: ParameterReader,
     schema: pl.DataFrame,
     check: Callable[[ModelFormula], None],
     *,

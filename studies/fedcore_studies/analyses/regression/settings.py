@@ -16,7 +16,7 @@ from fedcore_studies.analyses.regression.selection import list_warnings
 from fedcore_studies.analyses.regression.weighting import RowWeighting
 
 if TYPE_CHECKING:
-    from fedcore.tasks.parameters import Parameters
+    from fedcore_studies.analyses.base.parameter_reader import ParameterReader
 
 MODELS = ("linear", "logistic", "poisson", "cox")
 
@@ -24,7 +24,7 @@ MODELS = ("linear", "logistic", "poisson", "cox")
 class RegressionSettings(Analysis):
     """What a regression fits. Its subclass does the fitting."""
 
-    def configure(self, parameters: Parameters) -> None:
+    def configure(self, parameters: ParameterReader) -> None:
         """Read the parameters, and find every mistake in the formula."""
         self.model = parameters.choice("model", "", MODELS)
         self.formula = read_formula(parameters, self.schema_with_site, self._check_formula)

@@ -15,8 +15,8 @@ from fedcore_studies.analyses.regression.formula import columns_of
 from fedcore_studies.analyses.regression.model_frame import ModelFrame
 
 if TYPE_CHECKING:
-    from fedcore.tasks.parameters import Parameters
     from fedcore_studies.analyses.base.analysis import Analysis
+    from fedcore_studies.analyses.base.parameter_reader import ParameterReader
     from fedcore_studies.analyses.base.rows import SiteRows
     from fedcore_studies.analyses.regression.blocks import Floats
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 class RowWeighting:
     """Reads the parameters ``weights`` and ``propensity``. It is false if neither is set."""
 
-    def __init__(self, parameters: Parameters, analysis: Analysis) -> None:
+    def __init__(self, parameters: ParameterReader, analysis: Analysis) -> None:
         self._variable = parameters.text("weights", "")
         self.columns: list[str] = []
         self.required: set[str] = set()

@@ -35,8 +35,8 @@ from fedcore_studies.analyses.statistics.summary import Cells, Summary, Variable
 
 if TYPE_CHECKING:
     from fedcore.tasks.context import Context
-    from fedcore.tasks.parameters import Parameters
     from fedcore.tasks.task import Weights
+    from fedcore_studies.analyses.base.parameter_reader import ParameterReader
     from fedcore_studies.analyses.base.rows import SiteRows
     from fedcore_studies.analyses.statistics.suppression import Array
     from fedcore_studies.disclosure_level import Disclosure
@@ -59,7 +59,7 @@ class TableOne(Analysis):
     name = "statistics"
     _site_rules = NO_THRESHOLDS
 
-    def configure(self, parameters: Parameters) -> None:
+    def configure(self, parameters: ParameterReader) -> None:
         """Read ``variables``, ``by``, ``bySite`` and ``baseline``."""
         usable = [name for name in self.codebook.entries if self.schema[name].dtype != pl.String]
         listed = parameters.text("variables", "")

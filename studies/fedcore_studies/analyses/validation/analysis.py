@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedcore.tasks.errors import InvalidParameterError
-from fedcore.tasks.parameters import Parameters
 from fedcore_studies.analyses.base.analysis import Analysis, Steps, site_sum
+from fedcore_studies.analyses.base.parameter_reader import ParameterReader
 from fedcore_studies.analyses.base.result import AnalysisResult, ResultTable
 from fedcore_studies.analyses.errors import DataRule, DataRuleError
 from fedcore_studies.analyses.regression.absolute_risk import check_times, read_times
@@ -49,13 +49,13 @@ class Validation(Analysis):
     name = "validation"
     by_site = True
 
-    def configure(self, parameters: Parameters) -> None:
+    def configure(self, parameters: ParameterReader) -> None:
         """Read the fit, and give its formula the outcome and the subset of this job."""
         self.fit, _ = read_fit(parameters, "fit", self.schema)
         fitted_outcome, _, terms = self.fit.formula.partition("~")
         outcome = parameters.text("outcome", fitted_outcome)
         times = self.fit.baseline.times if self.fit.baseline else []
-        model_parameters = Parameters(
+        model_parameters = ParameterReader(
             {
                 "formula": f"{outcome}~{terms}",
                 "subset": parameters.text("subset", self.fit.subset),

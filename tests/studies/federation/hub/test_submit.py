@@ -102,7 +102,7 @@ def test_a_script_is_sent_like_a_task(fedcore):
 
 
 def test_a_site_that_has_not_replied_is_not_left_out_silently(fedcore):
-    fedcore("init", "study")
+    fedcore("init", "study", "-t", "numpy")
     fedcore("invite", "d")
     assert "d has not joined" in fedcore("run", "--on=hub", "study", "--detach", *STUDY, code=2)
     fedcore("run", "--on=hub", "study", "--detach", "--sites", "a,b,c", *STUDY)

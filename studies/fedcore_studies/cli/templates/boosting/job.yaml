@@ -16,16 +16,16 @@ spec:
         readmitted: {label: Readmission, categories: ["no", "yes"]}
   strategy:
     parameters:
-      trees: "30"
-      learningRate: "0.2"
+      trees: 30
+      learningRate: 0.2
   task:
     analysis: boosting
     parameters:
       table: site-{index}.csv      # in this folder; remove it if each site's policy names its file
       target: readmitted
       features: age, creatinine, stays, ward, smoker
-      maxDepth: "3"
-      validationFraction: "0.2"
+      maxDepth: 3
+      validationFraction: 0.2
   evaluation:
     metric: roc_auc
     # patience: 5                  # stop after 5 trees without a better AUC

@@ -1,0 +1,59 @@
+"""Paths of data that differ from worker to worker.
+
+In such a path, ``{index}`` stands for a worker's index, and ``{a,b,c}`` for one name per worker.
+"""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+from pathlib import Path
+
+INDEX = "{index}"
+_NAMES = re.compile(r"\{([^{},]+(?:,[^{},]+)+)\}")
+
+
+def is_per_worker(path: Path) -> bool:
+    """Return whether a path stands for another one at each worker."""
+    return INDEX in str(path) or _NAMES.search(str(path)) is not None
+
+
+def data_of_worker(path: Path | None, index: int) -> Path | None:
+    """Return the path of one worker's data, or None if there is no path.
+
+    A list with too few names stays as it is, so the result does not exist.
+    """
+    if path is None:
+        return None
+
+    def choose(listed: re.Match[str]) -> str:
+        names = listed[1].split(",")
+        return names[index] if index < len(names) else listed[0]
+
+    return Path(_NAMES.sub(choose, str(path).replace(INDEX, str(index))))
+
+
+def find_matches(pattern: Path) -> list[Path]:
+    """Return the paths that match a pattern with ``*``, in alphabetical order."""
+    return [Path(match) for match in sorted(glob.glob(str(pattern)))]  # noqa: PTH207 - Path.glob takes no absolute pattern
+
+
+def join_paths(paths: list[Path]) -> Path:
+    """Return the path that gives each worker one of these absolute paths.
+
+    Unlike a pattern, it keeps its meaning if a folder is added before a worker restarts.
+
+    Raises
+    ------
+    ValueError
+        A name contains a comma or a brace.
+    """
+    if len(paths) == 1:
+        return paths[0]
+    parent = Path(os.path.commonpath(paths))
+    names = [str(path.relative_to(parent)) for path in paths]
+    for name in names:
+        if re.search("[{},]", name):
+            raise ValueError(f'"{name}" contains a comma or a brace; rename it')
+    return parent / f"{{{','.join(names)}}}"

@@ -1,0 +1,243 @@
+"""What the operator refuses in a job's pods on any cluster. ``fedcore validate`` checks the same.
+
+Everything else that may be wrong with a pod is left to the chart's rules and the API server.
+"""
+
+from __future__ import annotations
+
+from pathlib import PurePosixPath
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from fedcore.protocol.conflicts import SCAFFOLD
+from fedcore.spec.field_schema import show_field
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+
+    from fedcore.spec import Spec
+    from fedcore.spec.field_schema import FieldPath
+
+LABEL_PREFIX = "fedcore.dev/"
+"""Prefix of labels and annotations that are reserved for the operator."""
+_COMMON_ENV = (
+    "FEDCORE_JOB",
+    "FEDCORE_ROLE",
+    "FEDCORE_ATTEMPT",
+    "FEDCORE_TERMINATION_FILE",
+    "FEDCORE_METRICS_HOST",
+    "FEDCORE_INSECURE",
+)
+COORDINATOR_ENV = (
+    *_COMMON_ENV,
+    "FEDCORE_JOB_FILE",
+    "FEDCORE_RUN_DIR",
+    "FEDCORE_TOKEN_KEY_FILE",
+    "FEDCORE_TLS_CERT_FILE",
+    "FEDCORE_TLS_KEY_FILE",
+    "FEDCORE_METRICS_MONITORED",
+)
+"""Environment variables that the operator sets on coordinators."""
+WORKER_ENV = (
+    *_COMMON_ENV,
+    "FEDCORE_COORDINATOR",
+    "FEDCORE_ENTRYPOINT",
+    "FEDCORE_INDEX",
+    "FEDCORE_TOKEN_FILE",
+    "FEDCORE_CA_FILE",
+    "FEDCORE_READY_FILE",
+    "FEDCORE_DRAIN_SECONDS",
+    "FEDCORE_STATE_DIR",
+    "FEDCORE_TERMINATION_DETAIL",
+)
+"""Environment variables that the operator sets on workers."""
+RESERVED_PATHS = ("/etc/fedcore", "/var/lib/fedcore", "/run/fedcore", "/srv/fedcore")
+"""Directories below which only the operator mounts volumes."""
+
+_RESERVED_VOLUMES = "fedcore-"
+_RESERVED_POD_FIELDS = ("restartPolicy", "hostname", "subdomain")
+_POD_LISTS = ("containers", "initContainers", "volumes", "tolerations", "imagePullSecrets")
+_CONTAINER_LISTS = ("env", "volumeMounts", "ports")
+
+
+class PodProblem(NamedTuple):
+    """A field that the operator refuses."""
+
+    path: FieldPath
+    message: str
+
+    def __str__(self) -> str:
+        return f"{show_field(self.path)}: {self.message}"
+
+
+def find_pod_problems(spec: Spec) -> list[PodProblem]:
+    """Return what is wrong with a job's pod templates, resources, variables, mounts and claims."""
+    workers = spec.workers
+    coordinator = spec.coordinator
+    problems = [
+        *_check_pod(coordinator.template or {}, "coordinator", "coordinator", COORDINATOR_ENV),
+        *_check_pod(workers.template or {}, "workers", "worker", WORKER_ENV),
+        *_check_container(workers.container_settings, ("spec", "workers"), WORKER_ENV),
+    ]
+    for position, entry in enumerate(workers.data):
+        path = ("spec", "workers", "data", position)
+        problems += _check_resources(entry.resources or {}, (*path, "resources"))
+        if entry.mount_path is not None and _is_reserved(entry.mount_path):
+            message = f"{entry.mount_path} is reserved for the operator; choose another path"
+            problems.append(PodProblem((*path, "mountPath"), message))
+    problems += _check_outline(
+        coordinator.checkpoint.volume_claim_template or {},
+        ("spec", "coordinator", "checkpoint", "volumeClaimTemplate"),
+    )
+    problems += _check_outline(
+        workers.state_claim_template or {}, ("spec", "workers", "stateClaimTemplate")
+    )
+    return problems
+
+
+def find_lost_state(spec: Spec) -> list[PodProblem]:
+    """Return the state that a job needs and a new pod would lack. Other machines keep it anyway."""
+    workers = spec.workers
+    has_state_claim = workers.state_claim_template is not None or workers.state_claim_name
+    workers_forget = workers.own_slots and not has_state_claim
+    remedy = "set workers.stateClaimTemplate or stateClaimName"
+    problems = []
+
+    # A privacy ledger must outlive the pod that writes it.
+    forgets = "a new pod would forget the budget already spent"
+    if spec.client_privacy is not None and spec.coordinator.checkpoint.ephemeral:
+        message = f"{forgets}; remove coordinator.checkpoint.ephemeral"
+        problems.append(PodProblem(("spec", "privacy"), message))
+    if spec.privacy_plan is not None and workers_forget:
+        problems.append(PodProblem(("spec", "privacy"), f"{forgets}; {remedy}"))
+
+    # The server's control variate would keep the share of one that is lost, and bias all rounds.
+    is_scaffold = spec.strategy is not None and spec.strategy.entrypoint in SCAFFOLD.values
+    if is_scaffold and workers_forget:
+        message = f"a new pod would forget SCAFFOLD's control variates; {remedy}"
+        problems.append(PodProblem(("spec", "strategy"), message))
+    return problems
+
+
+def _check_pod(
+    template: Mapping[str, Any], section: str, role: str, variables: tuple[str, ...]
+) -> Iterator[PodProblem]:
+    """Check a pod template. ``role`` is the name of our container, which gets ``variables``."""
+    yield from _check_outline(template, ("spec", section, "template"))
+    path = ("spec", section, "template", "spec")
+    pod = template.get("spec", {})
+    if not isinstance(pod, dict):
+        return
+    for name in _RESERVED_POD_FIELDS:
+        if name in pod:
+            yield PodProblem((*path, name), "set by the operator; remove it")
+    for name in _POD_LISTS:
+        if not _is_list_of_mappings(pod.get(name, [])):
+            yield PodProblem((*path, name), "must be a list of mappings")
+            return
+    for volume in pod.get("volumes", []):
+        if str(volume.get("name")).startswith(_RESERVED_VOLUMES):
+            message = f"the name {volume['name']} is reserved for the operator; choose another"
+            yield PodProblem((*path, "volumes"), message)
+    yield from _check_containers(pod, path, role, variables)
+
+
+def _check_containers(
+    pod: Mapping[str, Any], path: FieldPath, role: str, variables: tuple[str, ...]
+) -> Iterator[PodProblem]:
+    # A container of another name becomes a sidecar, and the job would train without its settings.
+    container_names = [container.get("name") for container in pod.get("containers", [])]
+    if container_names and role not in container_names:
+        message = (
+            f"no container is called {role}, so FedCore would run in none of them; name yours "
+            f"{role}, or add `- name: {role}` if the others are sidecars"
+        )
+        yield PodProblem((*path, "containers"), message)
+    for group in ("containers", "initContainers"):
+        for position, container in enumerate(pod.get(group, [])):
+            # The operator sets variables only in its own container.
+            is_ours = group == "containers" and container.get("name") == role
+            reserved = variables if is_ours else ()
+            yield from _check_container(container, (*path, group, position), reserved)
+
+
+def containers_of(pod: Mapping[str, Any]) -> dict[str, Any]:
+    """Return all containers in the spec of a pod by their paths, such as ``initContainers[0]``."""
+    containers = {}
+    for group in ("containers", "initContainers"):
+        for position, container in enumerate(pod.get(group, [])):
+            containers[f"{group}[{position}]"] = container
+    return containers
+
+
+def _check_container(
+    container: Mapping[str, Any], path: FieldPath, variables: tuple[str, ...]
+) -> Iterator[PodProblem]:
+    for name in _CONTAINER_LISTS:
+        if not _is_list_of_mappings(container.get(name, [])):
+            yield PodProblem((*path, name), "must be a list of mappings")
+            return
+    for variable in container.get("env", []):
+        if variable.get("name") in variables:
+            message = f"{variable['name']} is set by the operator; remove it"
+            yield PodProblem((*path, "env"), message)
+    for mount in container.get("volumeMounts", []):
+        if _is_reserved(str(mount.get("mountPath", ""))):
+            message = f"{mount['mountPath']} is reserved for the operator; choose another path"
+            yield PodProblem((*path, "volumeMounts"), message)
+    yield from _check_resources(container.get("resources", {}), (*path, "resources"))
+
+
+def _check_resources(resources: Any, path: FieldPath) -> Iterator[PodProblem]:
+    if not isinstance(resources, dict):
+        yield PodProblem(path, "must be a mapping")
+        return
+    for name, amounts in resources.items():
+        # The API server would drop an unknown field, and the pod would run without its GPU.
+        if name not in {"requests", "limits", "claims"}:
+            message = (
+                "unknown field; put it below limits or requests, as in limits: {nvidia.com/gpu: 1}"
+            )
+            yield PodProblem((*path, name), message)
+        elif name != "claims" and not isinstance(amounts, dict):
+            yield PodProblem((*path, name), "must be a mapping")
+
+
+def _check_metadata(metadata: Any, path: FieldPath) -> Iterator[PodProblem]:
+    if not isinstance(metadata, dict):
+        yield PodProblem(path, "must be a mapping")
+        return
+    for name, entries in metadata.items():
+        if name not in {"labels", "annotations"}:
+            message = "set by the operator; only labels and annotations are allowed here"
+            yield PodProblem((*path, name), message)
+        elif not isinstance(entries, dict):
+            yield PodProblem((*path, name), "must be a mapping")
+        else:
+            for key in entries:
+                if str(key).startswith(LABEL_PREFIX):
+                    message = f"{key} is reserved for the operator; remove it"
+                    yield PodProblem((*path, name), message)
+
+
+def _check_outline(template: Mapping[str, Any], path: FieldPath) -> Iterator[PodProblem]:
+    """Yield what is wrong with the template of a pod or a claim, outside of its spec."""
+    for name in template:
+        if name in {"metadata", "spec"}:
+            continue
+        message = "unknown field; choose from metadata, spec"
+        if path == ("spec", "workers", "template") and name in {"resources", "env", "image"}:
+            message = f"unknown field; move it to spec.workers.{name}"
+        yield PodProblem((*path, name), message)
+    yield from _check_metadata(template.get("metadata", {}), (*path, "metadata"))
+    if not isinstance(template.get("spec", {}), dict):
+        yield PodProblem((*path, "spec"), "must be a mapping")
+
+
+def _is_list_of_mappings(value: Any) -> bool:
+    return isinstance(value, list) and all(isinstance(item, dict) for item in value)
+
+
+def _is_reserved(path: str) -> bool:
+    # Kubernetes treats a relative path, and one with several leading slashes, as absolute.
+    absolute = PurePosixPath("/", path.lstrip("/"))
+    return any(absolute.is_relative_to(directory) for directory in RESERVED_PATHS)
