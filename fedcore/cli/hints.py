@@ -86,10 +86,10 @@ class HintingCommand(CliCommand):
             return super().parse_args(ctx, args)
         except Exception as error:
             if hasattr(error, "message"):
-                self._explain(error)
+                self._explain(error, ctx.meta[ARGUMENTS])
             raise
 
-    def _explain(self, error: Any) -> None:
+    def _explain(self, error: Any, arguments: tuple[str, ...]) -> None:
         name = getattr(error, "option_name", None)
         example = re.search(r"\[bold\](.+?)\[/bold\]", self.epilog or "")
         has_wrong_arguments = (
@@ -98,6 +98,8 @@ class HintingCommand(CliCommand):
         if name in _OPTIONS:
             error.possibilities = None
             error.message = f"No such option: {name}. Use {_OPTIONS[name]}."
+        elif "extra argument" in error.message and "--data" in arguments:
+            error.message += ". Put a pattern in quotes, as in --data 'hospitals/*'"
         elif example and has_wrong_arguments:
             prefix = f"{error.message}. " if error.message else ""
             error.message = f"{prefix}For example: {example[1]}"

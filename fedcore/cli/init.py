@@ -30,6 +30,10 @@ _COPY_TABLES = (
     "# The made-up tables. Mount real data instead of copying it into an image.\n"
     "COPY *.csv /opt/data/\nENV FEDCORE_DATA=/opt/data\n"
 )
+_MODEL_ROWS = (
+    "| `model.py` | the network and its preprocessing |\n"
+    "| `predict.py` | classifies images with a trained model |\n"
+)
 _TABLES_ROW = (
     "| `site-*.csv` | a made-up table for each site; replace them with your own, and edit the "
     "parameters in `job.yaml` |"
@@ -155,6 +159,10 @@ def _files(name: str, template: str) -> dict[str, str]:
     if "train.py" in files:  # a script
         dockerfile = dockerfile.replace("COPY task.py", "COPY *.py").replace("task.py", "train.py")
         readme = readme.replace("task.py", "train.py")
+        if "model.py" in files:
+            readme = readme.replace(
+                "| `train.py` | data, model and", f"{_MODEL_ROWS}| `train.py` | data and"
+            )
     elif "task.py" not in files:  # a built-in task, which reads tables
         dockerfile = dockerfile.replace("task.py needs", "the task needs")
         dockerfile = dockerfile.partition("COPY task.py")[0] + _COPY_TABLES

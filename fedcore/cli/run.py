@@ -14,6 +14,7 @@ from fedcore.cli.job_output import print_end
 from fedcore.integrations.flower.detection import PYPROJECT, is_flower_app
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.local.backend import LocalJob
+from fedcore.jobs.local.environment import data_directory
 from fedcore.jobs.local.job_files import find_job_file
 from fedcore.jobs.local.launch import ANSWER_VARIABLE, answer_starter
 from fedcore.jobs.local.plan import open_plan
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from fedcore.jobs.local.plan import RunOptions
     from fedcore.jobs.local.runner import Plan
     from fedcore.runs.summary import RunSummary
+    from fedcore.spec import Spec
 
 _DEMOS = Path(__file__).with_name("demos")
 
@@ -69,6 +71,8 @@ def run_here(
             run_dir = plan.directory.path
             if options.address is not None:
                 _invite_workers(plan, options.address, path or Path())
+            elif not view_options.quiet:
+                _note_shared_data(plan.job.spec, messenger)
             answer_starter(run_dir=str(run_dir))
             with open_view(plan.job, view_options, str(run_dir)) as view:
                 summary = run_job(plan, view, launcher)
@@ -81,6 +85,22 @@ def run_here(
     exit_code = print_end(job, summary, *next_commands, as_json=as_json)
     check_result(run_dir)
     return exit_code
+
+
+def _note_shared_data(spec: Spec, messenger: TerminalMessenger) -> None:
+    """Say if all workers get one folder of subfolders, and their script cannot tell its share."""
+    data = data_directory(spec)
+    script = spec.task.script
+    if data is None or script is None or spec.workers.replicas == 1 or not data.is_dir():
+        return
+    is_told_index = any("{index}" in argument for argument in script.args)
+    entries = (entry for entry in data.iterdir() if not entry.name.startswith("."))
+    if not is_told_index and all(entry.is_dir() for entry in entries):
+        pattern = shlex.quote(f"{short(data)}/*")
+        messenger.say(
+            f"warning: all {spec.workers.replicas} workers get the same folder; to give each of "
+            f"its subfolders a worker, use --data {pattern}"
+        )
 
 
 def _invite_workers(plan: Plan, host: str, project: Path) -> None:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
+from fedcore._util.files.data_path import is_per_worker
 from fedcore._util.files.scratch import Buffer, allocate_in_file
 from fedcore._util.files.sync import write_atomically
 from fedcore._util.process.log import log_event, log_failure
@@ -54,6 +55,7 @@ from fedcore.tasks.errors import (
     NotPrivateError,
     TaskRefusedError,
     TaskSetupError,
+    UnknownParameterError,
     describe_error,
 )
 from fedcore.tasks.seeds import seeded
@@ -162,6 +164,8 @@ class TaskRunner:
             profile = read_profile(self._task, trains=self._trains)
         self._context = cast("_Context", context)
         self._must_read_data = options.must_read_data
+        # A path that all workers share may also reach the task through FEDCORE_DATA.
+        self._expects_data_access = options.data_dir is not None and is_per_worker(options.data_dir)
         self._methods = profile.methods
         self._relays_weights = profile.relays_weights
         self._model_buffer_file = state_dir / ".fedcore" / "model-buffer"
@@ -489,9 +493,21 @@ class TaskRunner:
         # returned anything.
         if not activity.superseded.is_set():
             with self._user_code(action):
+                if not hasattr(trained, "weights"):
+                    raise TaskRefusedError(
+                        f"{method}() returned {type(trained).__name__}; return "
+                        "fedcore.tasks.Trained(weights, samples) instead"
+                    )
                 file.overwrite(trained.weights, method=method)
+            self._warn_of_unread_data()
         fraction = 1.0 if cutoff is None else cutoff.fraction
         return trained, _report(order, evaluated, seconds=seconds, fraction=fraction)
+
+    def _warn_of_unread_data(self) -> None:
+        """Warn once if the task has trained without asking for the data that is meant for it."""
+        if self._expects_data_access and not self._context.has_shown_data_dir:
+            log_task_line("warning: the task never read context.data_dir, so --data had no effect")
+        self._expects_data_access = False
 
     def _may_stop_early(self, order: Order, request: RequestFile | None) -> bool:
         """Return whether a training may end with only a part of its work."""
@@ -687,8 +703,10 @@ def _explain_parameter(error: InvalidParameterError, parameters: Mapping[str, st
     message = describe_error(error)
     # The name and value appear in the job, so the coordinator already knows them.
     if error.name in parameters:
-        value = parameters[error.name]
-        message = f"spec.task.parameters.{error.name}: {value!r} is not allowed ({message})"
+        problem = f"{parameters[error.name]!r} is not allowed"
+        if isinstance(error, UnknownParameterError):
+            problem = "the task has no such parameter"
+        message = f"spec.task.parameters.{error.name}: {problem} ({message})"
     return ExitStatus(ExitReason.INVALID, message, detail=str(error), cause=PublicCause.PARAMETER)
 
 

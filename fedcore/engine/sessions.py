@@ -133,9 +133,9 @@ class Sessions:
         other_index, name = difference
         message = (
             f"{state.display_name(other_index)} and {state.display_name(worker.index)} differ in "
-            f'"{name}", so their models cannot be averaged. If one lacks a class, give it an empty '
-            "folder for it, or give all workers the full list of classes. Each has logged its "
-            "value in a line with must_agree"
+            f'"{name}", so their models cannot be averaged. Make the values equal: check their '
+            "spelling, and if a worker lacks a class, give all workers the full list of classes. "
+            "Each worker has logged its value in a line with must_agree"
         )
         state.stop(EndRequest(EndReason.NON_RETRYABLE_EXIT, message))
 

@@ -63,7 +63,7 @@ def check_run_dir(path: Path) -> None:
     if not path.exists():
         raise NoRunError(f"{path} does not exist")
     if not path.is_dir():
-        raise NoRunError(f"{path} is a file, not a run directory")
+        raise NoRunError(f"{path} is a file, not a run directory; `fedcore list` shows the runs")
     if not (path / EVENTS).is_file():
         newest = newest_run(path)
         hint = "" if newest is None else f"; the newest run in it is {newest}"

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 _TIME_LIMITS = {"strategy": {"timeout_seconds"}, "task": set(CHANGEABLE_TASK_FIELDS)}
 """Fields of the spec's defining parts that may change, because they do not affect the result."""
-_MORE_ROUNDS = "resume it with more rounds"
+_MORE_ROUNDS = "resume it with more rounds (--rounds)"
 
 
 class RunMismatchError(Exception):

@@ -194,5 +194,7 @@ def _has_request(checkpoint: Path) -> bool:
 
 def describe_loading(model: Path | str) -> str:
     """Return the advice on how to use a model's file without FedCore."""
-    code = f'model.load_state_dict(safetensors.torch.load_file("{model}"))'
-    return f"load it into your network with {code}"
+    return (
+        f'read its arrays with safetensors.numpy.load_file("{model}"), or in PyTorch, load it into '
+        "your network with load_state_dict(safetensors.torch.load_file(...))"
+    )

@@ -5,6 +5,8 @@ Everything else that may be wrong with a pod is left to the chart's rules and th
 
 from __future__ import annotations
 
+import difflib
+import re
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -57,6 +59,30 @@ _RESERVED_VOLUMES = "fedcore-"
 _RESERVED_POD_FIELDS = ("restartPolicy", "hostname", "subdomain")
 _POD_LISTS = ("containers", "initContainers", "volumes", "tolerations", "imagePullSecrets")
 _CONTAINER_LISTS = ("env", "volumeMounts", "ports")
+
+
+POD_SPEC_FIELDS = (
+    "affinity",
+    "containers",
+    "imagePullSecrets",
+    "initContainers",
+    "nodeSelector",
+    "priorityClassName",
+    "runtimeClassName",
+    "schedulerName",
+    "securityContext",
+    "serviceAccountName",
+    "terminationGracePeriodSeconds",
+    "tolerations",
+    "topologySpreadConstraints",
+    "volumes",
+)
+"""The fields of a pod's spec that jobs commonly set. The API server knows the others."""
+_MISSPELLED_SIMILARITY = 0.9
+"""Above that of any two real fields, such as serviceAccount and serviceAccountName."""
+_QUANTITY = re.compile(
+    r"[-+]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[KMGTPE]i|[numkMGTPE]|[eE][-+]?[0-9]+)?"
+)
 
 
 class PodProblem(NamedTuple):
@@ -127,9 +153,7 @@ def _check_pod(
     pod = template.get("spec", {})
     if not isinstance(pod, dict):
         return
-    for name in _RESERVED_POD_FIELDS:
-        if name in pod:
-            yield PodProblem((*path, name), "set by the operator; remove it")
+    yield from _check_field_names(pod, path)
     for name in _POD_LISTS:
         if not _is_list_of_mappings(pod.get(name, [])):
             yield PodProblem((*path, name), "must be a list of mappings")
@@ -139,6 +163,15 @@ def _check_pod(
             message = f"the name {volume['name']} is reserved for the operator; choose another"
             yield PodProblem((*path, "volumes"), message)
     yield from _check_containers(pod, path, role, variables)
+
+
+def _check_field_names(pod: Mapping[str, Any], path: FieldPath) -> Iterator[PodProblem]:
+    for name in pod:
+        similar = difflib.get_close_matches(name, POD_SPEC_FIELDS, 1, _MISSPELLED_SIMILARITY)
+        if name in _RESERVED_POD_FIELDS:
+            yield PodProblem((*path, name), "set by the operator; remove it")
+        elif similar and name not in POD_SPEC_FIELDS:
+            yield PodProblem((*path, name), f'unknown field, did you mean "{similar[0]}"?')
 
 
 def _check_containers(
@@ -198,8 +231,18 @@ def _check_resources(resources: Any, path: FieldPath) -> Iterator[PodProblem]:
                 "unknown field; put it below limits or requests, as in limits: {nvidia.com/gpu: 1}"
             )
             yield PodProblem((*path, name), message)
-        elif name != "claims" and not isinstance(amounts, dict):
-            yield PodProblem((*path, name), "must be a mapping")
+        elif name != "claims":
+            yield from _check_amounts(amounts, (*path, name))
+
+
+def _check_amounts(amounts: Any, path: FieldPath) -> Iterator[PodProblem]:
+    if not isinstance(amounts, dict):
+        yield PodProblem(path, "must be a mapping")
+        return
+    for name, amount in amounts.items():
+        if not _QUANTITY.fullmatch(str(amount).strip()):
+            message = f'"{amount}" is not a Kubernetes quantity; write one such as 2, 500m or 4Gi'
+            yield PodProblem((*path, name), message)
 
 
 def _check_metadata(metadata: Any, path: FieldPath) -> Iterator[PodProblem]:

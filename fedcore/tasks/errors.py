@@ -12,6 +12,7 @@ Exception
     │   ├── TaskRefusedError   a task or script does something that a job cannot support
     │   └── TableError         a table is ambiguous, or does not fit its declared format
     └── InvalidParameterError  a value in `spec.task.parameters` is not allowed
+        └── UnknownParameterError  the task declares no parameter of that name
 """
 
 from __future__ import annotations
@@ -83,6 +84,10 @@ class InvalidParameterError(ValueError):
         problem = problem or f"{value!r} is not allowed"
         self.explanation = f"{problem}; allowed: {allowed}"
         super().__init__(f"spec.task.parameters.{name}: {self.explanation}")
+
+
+class UnknownParameterError(InvalidParameterError):
+    """A job sets a parameter that its task does not declare."""
 
 
 @dataclass(frozen=True, slots=True)

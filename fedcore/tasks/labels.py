@@ -12,6 +12,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.process.log import log_event
+from fedcore._util.process.notes import leave_note
 from fedcore.protocol.fingerprints import named_hash
 from fedcore.tasks.errors import TaskRefusedError
 
@@ -150,4 +151,5 @@ def _to_plain(value: Any) -> object:
 @cache  # the clients of a simulation share one log
 def _hash_and_log(name: str, text: str) -> str:
     log_event("must_agree", name=name, value=text[:_LOGGED_CHARS])
+    leave_note("must_agree", f"{name} = {text[:_LOGGED_CHARS]}")
     return named_hash(name, text)

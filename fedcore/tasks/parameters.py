@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, get_args, get_type_hints
 from pydantic import ConfigDict, TypeAdapter, ValidationError
 from pydantic.alias_generators import to_camel
 
-from fedcore.tasks.errors import InvalidParameterError
+from fedcore.tasks.errors import InvalidParameterError, UnknownParameterError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -64,7 +64,7 @@ def parse_parameters(declaration: type[Settings], parameters: Mapping[str, str])
     >>> parse_parameters(Settings, {"augmnet": "true"})
     Traceback (most recent call last):
     ...
-    fedcore.tasks.errors.InvalidParameterError: spec.task.parameters.augmnet: unknown parameter
+    fedcore.tasks.errors.UnknownParameterError: spec.task.parameters.augmnet: unknown parameter
     (did you mean "augment"?); allowed: lr, layers, augment
     """
     declared = [field for field in fields(declaration) if field.init]  # type: ignore[arg-type]
@@ -93,7 +93,7 @@ def _refuse_unknown(parameters: Mapping[str, str], field_names: list[str]) -> No
         if similar:
             problem += f' (did you mean "{similar[0]}"?)'
         allowed = ", ".join(names) or "none, since this task has no parameters"
-        raise InvalidParameterError(name, text, allowed, problem)
+        raise UnknownParameterError(name, text, allowed, problem)
 
 
 def _refuse_ambiguous(name: str, annotation: Any) -> None:

@@ -15,6 +15,9 @@ from torchvision.models import resnet18
 
 import fedcore
 from fedcore._util.process.landlock import landlock_version
+from fedcore.cli.run import _note_shared_data
+from fedcore.jobs.messenger import TerminalMessenger
+from fedcore.spec.loading import load_job
 from support.delivered import assert_reported
 from support.image_folders import write_images
 from support.limits import HANG_SECONDS
@@ -128,8 +131,20 @@ def test_it_trains_the_mean(run_on_images, set_up, tmp_path):
         np.testing.assert_allclose(delivered[name], expected, rtol=0, atol=1e-4, err_msg=name)
 
 
+def test_a_forgotten_pattern_is_pointed_out(tmp_path, capsys, monkeypatch):
+    write_images(tmp_path / "hospitals/north", {"red": 1})
+    monkeypatch.chdir(tmp_path)
+    spec = load_job(TEMPLATES["pytorch"] / "job.yaml").spec
+    for path, is_noted in {"hospitals": True, "hospitals/{north,south}": False}.items():
+        monkeypatch.setenv("FEDCORE_DATA", path)
+        _note_shared_data(spec, TerminalMessenger())
+        assert ("--data 'hospitals/*'" in capsys.readouterr().err) == is_noted
+
+
 def test_a_missing_class_is_named_with_its_remedy(run_on_images):
-    with pytest.raises(AssertionError, match=r'differ in "classes".*full list of classes'):
+    with pytest.raises(
+        AssertionError, match=r'(?s)full list of classes.*worker-1: classes = ."blue", "red"'
+    ):
         run_on_images(arguments=["--epochs", "{epochs}", "--size", "32"])
 
 

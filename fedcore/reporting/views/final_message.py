@@ -97,6 +97,7 @@ def _findings(summary: RunSummary) -> list[str]:
     lines = [f"  Warning {warning}" for warning in _worker_warnings(run_dir / LOGS)]
     if summary.phase in {Phase.FAILED, Phase.INTERRUPTED}:
         lines += describe_task_error(run_dir / LOGS)
+        lines += _disagreements(run_dir / LOGS)
     if summary.phase == Phase.SUCCEEDED:
         lines += _result_tables(run_dir)
         lines += _comparison(summary)
@@ -347,6 +348,20 @@ def _worker_warnings(logs: Path) -> list[str]:
     if len(task_warnings) > _SEVERAL:
         warnings.append(f"{len(task_warnings) - _SEVERAL} more are in {short(logs)}/")
     return warnings
+
+
+def _disagreements(logs: Path) -> list[str]:
+    """Show the values, such as lists of classes, that some workers have and others do not."""
+    notes = find_notes(logs, "must_agree")
+    workers = {note.worker for note in notes}
+    workers_by_value: dict[str, list[str]] = {}
+    for worker, text in notes:
+        workers_by_value.setdefault(text, []).append(worker)
+    return [
+        f"  Differs {first_names(owners, _FEW)}: {printable(text)}"
+        for text, owners in workers_by_value.items()
+        if len(owners) < len(workers)
+    ][:_SEVERAL]
 
 
 def describe_task_error(logs: Path) -> list[str]:

@@ -125,11 +125,10 @@ def _read_text(path: Path) -> str:
     """Return the text of a YAML or JSON file, or raise `InvalidJobError`."""
     source = str(path)
     if path.suffix == ".py":
-        raise invalid_file(
-            source,
-            "is Python, not a job file; "
-            "a job file names it in spec.task.entrypoint, and `fedcore init` creates both",
-        )
+        advice = "a job file names it in spec.task, and `fedcore init` creates both"
+        if path.with_name("job.yaml").is_file():
+            advice = f"name {path.with_name('job.yaml')} instead"
+        raise invalid_file(source, f"is Python, not a job file; {advice}")
     try:
         with path.open("rb") as file:
             content = file.read(_MAX_BYTES + 1)

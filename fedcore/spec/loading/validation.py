@@ -12,6 +12,7 @@ from fedcore.spec import field_schema as schema
 from fedcore.spec.loading.draft import Draft, is_within
 from fedcore.spec.loading.error_messages import explain, show_value, suggest
 from fedcore.spec.loading.errors import InvalidJobError, Problem, invalid_file
+from fedcore.spec.pod_checks import POD_SPEC_FIELDS
 
 if TYPE_CHECKING:
     from pydantic_core import ErrorDetails
@@ -32,22 +33,6 @@ _SERVER_METADATA = (
 """Additional ``metadata`` fields that `kubectl get -o yaml` writes."""
 
 
-_POD_FIELDS = frozenset(
-    {
-        "affinity",
-        "imagePullSecrets",
-        "initContainers",
-        "containers",
-        "nodeSelector",
-        "priorityClassName",
-        "runtimeClassName",
-        "schedulerName",
-        "securityContext",
-        "serviceAccountName",
-        "tolerations",
-        "volumes",
-    }
-)
 _CONTAINER_FIELDS = frozenset({"env", "envFrom", "imagePullPolicy", "resources", "volumeMounts"})
 
 
@@ -166,10 +151,18 @@ def _find_pod_field(parent: FieldPath, name: str) -> str | None:
         return "set spec.workers.resources, for example to {limits: {nvidia.com/gpu: 1}}"
     if role == "worker" and name in {"volumes", "volumeMounts"}:
         return f"mount data with spec.workers.data, and other volumes in {template}"
-    if name in _POD_FIELDS:
+    if name in POD_SPEC_FIELDS:
         return f"move it to {template}.{name}"
     if name in _CONTAINER_FIELDS:
         return f"move it to the container named {role} in {template}.containers"
+    return None
+
+
+def _find_parameter(draft: Draft, name: str) -> str | None:
+    """Return the path of the task's parameter with this name, if the job has one."""
+    match draft.data:
+        case {"spec": {"task": {"parameters": dict(parameters)}}} if name in parameters:
+            return schema.show_field(("spec", "task", "parameters", name))
     return None
 
 
@@ -185,7 +178,8 @@ def _refuse_field(
     allowed = [field_name for field_name in field_names if field_name != "status"]
     suggestion = schema.closest_word(name, allowed)
     if suggestion is None:
-        suggestion = schema.only_path_of(name)  # it may be indented wrongly
+        # It may be indented wrongly, or be meant for the task.
+        suggestion = schema.only_path_of(name) or _find_parameter(draft, name)
     elif suggestion not in siblings:
         draft.broken.add((*parent, suggestion))  # do not also report that field as missing
     draft.add((*parent, name), suggest("unknown field", suggestion, ", ".join(allowed)))

@@ -69,6 +69,7 @@ def test_each_worker_has_its_folder_and_the_variables_from_its_start(run, tmp_pa
     code, said = run("run", "--no-report", "--data=site-{index}", *options)
     assert code == 0, said
     assert "Metrics none; in a script, call fedcore.log" in said
+    assert "no effect" not in said
     check()
     code, said = run("resume", "--rounds=2")
     assert code == 0, said
@@ -105,6 +106,19 @@ def test_missing_data_is_named(run, options, code, message):
     exit_code, said = run("run", "--no-report", *options)
     assert exit_code == code
     assert message in " ".join(said.replace("│", "").split())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ('(context.data_dir / "seen").write_text', "print", "so --data had no effect"),
+        ('Trained({"w": weights["w"] + 1}, 1)', "weights", "returned dict; return fedcore.tasks"),
+    ],
+)
+def test_a_mistake_in_the_task_is_named(run, tmp_path, old, new, message):
+    (tmp_path / "task.py").write_text(TASK.replace(old, new))
+    assert message in run("run", "--no-report", "--data=site-*")[1]
 
 
 def test_variables_are_expanded_as_in_a_pod(monkeypatch):

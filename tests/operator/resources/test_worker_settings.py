@@ -53,6 +53,10 @@ def test_the_coordinator_does_not_learn_the_variables():
         ({"workers.env": [SECRET]}, {}, "private is forbidden; jobs.allowed.secrets"),
         ({"workers.env": [SECRET]}, {"allowed_secrets": ("private",)}, None),
         ({"workers.env": [{"name": "FEDCORE_INDEX"}]}, {}, "set by the operator"),
+        ({"workers.resources": {"limits": {"memory": "4GB"}}}, {}, "not a Kubernetes quantity"),
+        ({"workers.resources": {"limits": {"memory": "1.5Gi", "cpu": 0.5}}}, {}, None),
+        ({"workers.template": {"spec": {"nodeselector": {}}}}, {}, 'mean "nodeSelector"'),
+        ({"workers.template": {"spec": {"serviceAccount": "default", "nodeName": "a"}}}, {}, None),
         ({"workers.resources": {"nvidia.com/gpu": 1}}, {}, "put it below limits"),
         (
             {"workers.template": {"spec": {"containers": [{"name": "pytorch"}]}}},

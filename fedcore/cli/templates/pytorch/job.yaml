@@ -4,7 +4,7 @@ kind: FederatedJob
 metadata:
   name: pytorch
 spec:
-  rounds: 5
+  rounds: 10
   task:
     script:
       path: train.py               # it also runs alone: python train.py

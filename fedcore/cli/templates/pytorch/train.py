@@ -26,7 +26,9 @@ class Images(datasets.ImageFolder):
         super().__init__(root, transform, allow_empty=True)
 
     def find_classes(self, directory):
-        found, _ = super().find_classes(directory)
+        found = [entry.name for entry in Path(directory).glob("[!.]*") if entry.is_dir()]
+        if not found:
+            raise ValueError(f"{directory} needs a subfolder for each class, as in cat/1.jpg")
         classes = sorted(self.all_classes or found)
         if unknown := set(found) - set(classes):
             raise ValueError(f"{directory} has other classes too: {sorted(unknown)}")
