@@ -84,7 +84,7 @@ def open_budget(
     if batch_size < 1:
         raise AccountingError(
             "the job has spec.privacy, but its task adds no noise; use PrivateTorchTask or "
-            "work.private"
+            "work.private, as docs/guides/differential-privacy.md shows, or remove spec.privacy"
         )
     if options.epsilon_ceiling is not None and welcome.privacy.unit != options.ceiling_unit:
         raise AccountingError(

@@ -67,6 +67,11 @@ def check_run_dir(path: Path) -> None:
     if not (path / EVENTS).is_file():
         newest = newest_run(path)
         hint = "" if newest is None else f"; the newest run in it is {newest}"
+        if newest is None and (path / JOB).is_file():
+            raise NoRunError(
+                f"{path} is a project, not a run; write latest for the newest run, or choose one "
+                "from `fedcore list`"
+            )
         raise NoRunError(f"{path} is not a run directory, because it has no {EVENTS}{hint}")
 
 

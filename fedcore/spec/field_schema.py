@@ -184,10 +184,9 @@ def _fold(word: str) -> str:
     return word.replace("_", "").replace("-", "").casefold()
 
 
-def only_path_of(name: str) -> str | None:
-    """Return the path of the field with this name, or None unless there is exactly one."""
-    paths = [path for path in _all_paths(_job_schema(), ()) if path[-1] == name]
-    return show_field(paths[0]) if len(paths) == 1 else None
+def paths_of(name: str) -> list[str]:
+    """Return the paths of all fields with this name."""
+    return [show_field(path) for path in _all_paths(_job_schema(), ()) if path[-1] == name]
 
 
 def _all_paths(schema: Schema, path: FieldPath) -> Iterator[FieldPath]:

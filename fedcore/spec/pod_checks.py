@@ -240,7 +240,11 @@ def _check_amounts(amounts: Any, path: FieldPath) -> Iterator[PodProblem]:
         yield PodProblem(path, "must be a mapping")
         return
     for name, amount in amounts.items():
-        if not _QUANTITY.fullmatch(str(amount).strip()):
+        is_known = name in {"cpu", "memory", "ephemeral-storage"} or name.startswith("hugepages-")
+        if not is_known and "/" not in name:
+            message = "unknown resource; choose cpu, memory, or a device such as nvidia.com/gpu"
+            yield PodProblem((*path, name), message)
+        elif not _QUANTITY.fullmatch(str(amount).strip()):
             message = f'"{amount}" is not a Kubernetes quantity; write one such as 2, 500m or 4Gi'
             yield PodProblem((*path, name), message)
 
@@ -270,6 +274,8 @@ def _check_outline(template: Mapping[str, Any], path: FieldPath) -> Iterator[Pod
         message = "unknown field; choose from metadata, spec"
         if path == ("spec", "workers", "template") and name in {"resources", "env", "image"}:
             message = f"unknown field; move it to spec.workers.{name}"
+        elif path[-1] == "template" and name in POD_SPEC_FIELDS:
+            message = f"unknown field; move it to {show_field((*path, 'spec', name))}"
         yield PodProblem((*path, name), message)
     yield from _check_metadata(template.get("metadata", {}), (*path, "metadata"))
     if not isinstance(template.get("spec", {}), dict):

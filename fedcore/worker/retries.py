@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _BACKOFF = wait_exponential(multiplier=0.1, max=5.0)
+_ADVISING_ATTEMPT = 16
+"""By this attempt, the coordinator is no longer just starting."""
 _RESTART_SECONDS = 30.0
 _RESTART_PAUSE_SECONDS = 0.5
 """Longest pause in the first `_RESTART_SECONDS` of an outage, in which a restarted coordinator is
@@ -110,11 +112,16 @@ class Retries:
             self._signals.end_drain()
         # Attempts 1, 2, 4, 8...: a long outage is a few lines.
         if state.attempt_number.bit_count() == 1:
+            advice = (
+                "check that the coordinator runs, and that this machine can reach "
+                f"{self._options.coordinator}; retrying for {self._options.unreachable_seconds:g} s"
+            )
             log_event(
                 "coordinator_unreachable",
                 error=str(_last_error(state)),
                 attempts=state.attempt_number,
                 silent_s=round(self._silent_seconds(), 1),
+                message=advice if state.attempt_number == _ADVISING_ATTEMPT else None,
             )
 
 

@@ -154,10 +154,8 @@ def test_a_job_is_watched_from_one_status_to_the_next(job, fedjob):
         "recentRounds": rounds,
     }
     job.write({"progress": progress})
-    lines.until(
-        r"round_closed round=1/20 outcome=quorum accepted=3 required=3 stragglers=1 duration_s=1.5$"
-    )
-    lines.until(r"round_closed round=2/20 .* version=1 accuracy=0.91$")
+    lines.until(r"round_closed round=1/20 accepted=3 stragglers=1 duration_s=1.5$")
+    lines.until(r"evaluated round=1/20 accuracy=0.91$")
     exit_ = {"reason": "OOMKilled", "exitCode": 137, "time": progress["observedTime"]}
     ended = {"index": 1, "attempt": 1, "exit": exit_, "outcome": "Restarted"}
     job.write({"endedAttempts": [{**ended, "count": 1, "limit": 3}]})

@@ -104,6 +104,7 @@ def test_overrides_and_sweeps_take_the_same_values(load):
         ("aggregation: {algorithm: FedAdam}", "set spec.aggregation.serverOptimizer to fedadam"),
         ("aggregation: {algorithm: scaffold}", "set spec.strategy.entrypoint"),
         ("coordinator: {nodeSelector: {a: b}}", "spec.coordinator.template.spec.nodeSelector"),
+        ("secureAggregation: true", 'mean "spec.security.secureAggregation"'),
         ("coordinator: {resources: {}}", "the container named coordinator"),
     ],
 )

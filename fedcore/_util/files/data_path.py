@@ -35,8 +35,12 @@ def data_of_worker(path: Path | None, index: int) -> Path | None:
 
 
 def find_matches(pattern: Path) -> list[Path]:
-    """Return the paths that match a pattern with ``*``, in alphabetical order."""
-    return [Path(match) for match in sorted(glob.glob(str(pattern)))]  # noqa: PTH207 - Path.glob takes no absolute pattern
+    """Return the paths that match a pattern with ``*``, in alphabetical order.
+
+    If folders match, files are left out: they are more likely a README than a worker's data.
+    """
+    matches = [Path(match) for match in sorted(glob.glob(str(pattern)))]  # noqa: PTH207 - Path.glob takes no absolute pattern
+    return [match for match in matches if match.is_dir()] or matches
 
 
 def join_paths(paths: list[Path]) -> Path:

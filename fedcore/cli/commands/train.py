@@ -104,6 +104,22 @@ def use_data(data: Path | None) -> list[Path]:
     return matches
 
 
+def _with_worker_for_each(
+    matches: list[Path], overrides: tuple[tuple[str, str], ...]
+) -> tuple[tuple[str, str], ...]:
+    """Return the assignments with a worker for each match of ``--data``."""
+    path = "spec.workers.replicas"
+    needed = str(len(matches))
+    asked = dict(overrides).get(path, needed)
+    if asked != needed:
+        raise typer.BadParameter(
+            f"it has {needed} matches for {asked} workers; leave out the number of workers, or "
+            "change the pattern",
+            param_hint="--data",
+        )
+    return (*overrides, (path, needed))
+
+
 def assign(texts: list[str] | None, **shortcuts: int | None) -> tuple[tuple[str, str], ...]:
     """Return the assignments of ``--set``, and of the options that are short for one."""
     assignments = parse_assignments(texts)
@@ -355,8 +371,7 @@ def run(
     # On this computer, this very process carries out the run, or a copy of it in the background.
     matches = use_data(data)
     if matches:
-        # The user's own --workers or --set comes later, and wins.
-        overrides = (("spec.workers.replicas", str(len(matches))), *overrides)
+        overrides = _with_worker_for_each(matches, overrides)
     if matches and not quiet and log_format == "text":
         owners = [f"worker-{index} {match}" for index, match in enumerate(matches)]
         print(f"data: {first_names(owners, _SHOWN_FOLDERS)}", file=sys.stderr)

@@ -158,6 +158,13 @@ def _find_pod_field(parent: FieldPath, name: str) -> str | None:
     return None
 
 
+def _find_elsewhere(name: str) -> str | None:
+    """Return the path of the only field of this name. A study's terms repeat some names."""
+    paths = [path for path in schema.paths_of(name) if not path.startswith("status.")]
+    own_paths = [path for path in paths if not path.startswith("spec.study.")] or paths
+    return own_paths[0] if len(own_paths) == 1 else None
+
+
 def _find_parameter(draft: Draft, name: str) -> str | None:
     """Return the path of the task's parameter with this name, if the job has one."""
     match draft.data:
@@ -176,10 +183,11 @@ def _refuse_field(
         return
     # Only the operator writes the status.
     allowed = [field_name for field_name in field_names if field_name != "status"]
-    suggestion = schema.closest_word(name, allowed)
-    if suggestion is None:
-        # It may be indented wrongly, or be meant for the task.
-        suggestion = schema.only_path_of(name) or _find_parameter(draft, name)
-    elif suggestion not in siblings:
-        draft.broken.add((*parent, suggestion))  # do not also report that field as missing
+    # A field that is spelled right may be indented wrongly, or be meant for the task.
+    suggestion = _find_elsewhere(name) or _find_parameter(draft, name)
+    similar = schema.closest_word(name, allowed)
+    if suggestion is None and similar is not None:
+        suggestion = similar
+        if similar not in siblings:
+            draft.broken.add((*parent, similar))  # do not also report that field as missing
     draft.add((*parent, name), suggest("unknown field", suggestion, ", ".join(allowed)))

@@ -81,6 +81,7 @@ def test_a_pattern_gives_each_match_a_worker_and_keeps_it_when_a_folder_is_added
     folders = [tmp_path / "hospitals" / name for name in ("city", "north side", "south")]
     for folder in folders:
         folder.mkdir(parents=True)
+    (tmp_path / "hospitals/README.md").touch()
     code, said = run("run", "--no-report", "--data=hospitals/*")
     assert code == 0, said
     assert "worker-1 hospitals/north side" in said
@@ -98,7 +99,7 @@ def test_a_pattern_gives_each_match_a_worker_and_keeps_it_when_a_folder_is_added
         ((), 1, "this worker has no data; pass --data PATH"),
         (("--data=nowhere",), 2, "nowhere does not exist"),
         (("--data=nowhere/*",), 2, "nowhere/* does not exist"),
-        (("--data=site-*", "--workers=3"), 2, "run 2 workers with --workers 2"),
+        (("--data=site-*", "--workers=1"), 2, "it has 2 matches for 1 workers"),
         (("--data=site-{index}", "--workers=3"), 2, "run 2 workers with --workers 2"),
     ],
 )

@@ -57,6 +57,8 @@ def test_the_coordinator_does_not_learn_the_variables():
         ({"workers.resources": {"limits": {"memory": "1.5Gi", "cpu": 0.5}}}, {}, None),
         ({"workers.template": {"spec": {"nodeselector": {}}}}, {}, 'mean "nodeSelector"'),
         ({"workers.template": {"spec": {"serviceAccount": "default", "nodeName": "a"}}}, {}, None),
+        ({"workers.resources": {"limits": {"gpu": 1}}}, {}, "such as nvidia.com/gpu"),
+        ({"workers.template": {"nodeSelector": {}}}, {}, "template.spec.nodeSelector"),
         ({"workers.resources": {"nvidia.com/gpu": 1}}, {}, "put it below limits"),
         (
             {"workers.template": {"spec": {"containers": [{"name": "pytorch"}]}}},

@@ -149,11 +149,11 @@ def load_model(path: Path | str) -> TableModel:
         raise ValueError(
             f"{path} is damaged, or is not a model from this version of FedCore"
         ) from error
-    advice = (
-        f"{describe_loading(path)}, or if a script has trained it, use `fedcore export` with "
-        "--project"
+    raise ValueError(
+        f"{path} has plain weights, which you can use as they are: {describe_loading(path)}. "
+        "Only regressions, boosted trees and TableNetworks can be converted, and a script's model "
+        "with `fedcore export --project`"
     )
-    raise ValueError(f"{path} is not a regression, boosted trees or a TableNetwork; {advice}")
 
 
 class _RegressionModel(TableModel):
