@@ -98,8 +98,8 @@ def _note_shared_data(spec: Spec, messenger: TerminalMessenger) -> None:
     if not is_told_index and all(entry.is_dir() for entry in entries):
         pattern = shlex.quote(f"{short(data)}/*")
         messenger.say(
-            f"warning: all {spec.workers.replicas} workers get the same folder; to give each of "
-            f"its subfolders a worker, use --data {pattern}"
+            "warning: all workers get the same folder; to give each of its subfolders a worker, "
+            f"use --data {pattern}"
         )
 
 

@@ -248,7 +248,7 @@ class WorkerRegistered(Event):
     attempt: int
     """The worker's attempt number, from 1."""
     kind: Literal["new", "restart", "reconnect"]
-    """``restart``: a higher attempt; ``reconnect``: the same attempt with a new session, or back
+    """``restart``: a new process; ``reconnect``: the same process with a new session, or back
     after silence."""
     samples: int = 0
     """Size of its dataset."""

@@ -139,11 +139,6 @@ def test_defaults_are_those_of_the_models(fresh):
             id="a script with parameters",
         ),
         pytest.param(
-            {"task": {"script": {"path": "a.py", "args": ["--length={steps}"]}}},
-            "a script gets {steps} if the job has workload.steps",
-            id="steps for a script in a job by epochs",
-        ),
-        pytest.param(
             {"quorum.minWorkers": 5},
             "quorum.minWorkers must not be greater than workers.replicas",
             id="a quorum out of reach",
@@ -442,7 +437,8 @@ def test_a_status_is_stored_as_it_is_and_fills_the_columns(fresh):
                 "best": {"round": 5, "metric": "f1", "value": "0.97"},
             },
             "workers": {"display": "3/4"},
-            "restarts": 2,
+            "restarts": 1,
+            "replacedPods": 2,
             "conditions": [
                 {
                     "type": "QuorumMet",

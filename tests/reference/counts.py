@@ -127,7 +127,7 @@ def _check_participation(scenario, job, record, timing, expected):
 
 
 def _check_worker_restarts(scenario, job, record, timing, expected):
-    """A coordinator cannot see a process that does not register, nor the attempts of a site."""
+    """A coordinator cannot see a process that does not register."""
     assert record.summary["worker_restarts"] <= record.worker_restarts
     registered = {
         (event["worker"], event["attempt"])
@@ -136,9 +136,12 @@ def _check_worker_restarts(scenario, job, record, timing, expected):
     }
     is_continued = any(event["event"] == "run_continued" for event in record.events)
     if not is_continued and not record.coordinator_restarts:
-        assert record.summary["worker_restarts"] == sum(
-            attempt - 1 for attempt in dict(sorted(registered)).values()
+        by_attempts = sum(attempt - 1 for attempt in dict(sorted(registered)).values())
+        # Each process of a site has the attempt 1.
+        at_sites = sum(
+            event.get("kind") == "restart" and event["attempt"] == 1 for event in record.events
         )
+        assert record.summary["worker_restarts"] == by_attempts + at_sites
 
 
 def _check_workers_with_state(scenario, job, record, timing, expected):

@@ -484,8 +484,8 @@ def test_unknown_parameter_ends_the_worker_as_invalid(server, start):
     assert (status.exit_code, status.reason) == (2, ExitReason.INVALID)
     assert re.fullmatch(
         (
-            r"spec.task.parameters.learningRat: '0.1' is not allowed \(InvalidParameterError at "
-            r"toy_task.py:\d+ in WithoutParameters\)"
+            r"spec.task.parameters.learningRat: the task has no such parameter "
+            r"\(UnknownParameterError at toy_task.py:\d+ in WithoutParameters\)"
         ),
         status.message,
     )

@@ -12,7 +12,7 @@ import typer
 
 from fedcore._util.files.data_path import find_matches, is_per_worker, join_paths
 from fedcore._util.process.launcher import Launcher, importing, limit_threads
-from fedcore._util.text import first_names
+from fedcore._util.text import count, first_names
 from fedcore.cli.help import STUDIES
 from fedcore.cli.hints import ARGUMENTS, HintingCommand
 from fedcore.cli.init import DEFAULT, TRAINERS_HINT, templates
@@ -113,8 +113,8 @@ def _with_worker_for_each(
     asked = dict(overrides).get(path, needed)
     if asked != needed:
         raise typer.BadParameter(
-            f"it has {needed} matches for {asked} workers; leave out the number of workers, or "
-            "change the pattern",
+            f"it has {count(len(matches), 'match', 'matches')}, but the number of workers is "
+            f"{asked}; leave that number out, or change the pattern",
             param_hint="--data",
         )
     return (*overrides, (path, needed))

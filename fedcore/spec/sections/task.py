@@ -30,6 +30,11 @@ _SCRIPT_HAS_ARGS = "a script takes no parameters; use script.args"
 
 def _check_entrypoint(value: str) -> str:
     module, colon, attribute = value.partition(":")
+    if value.endswith(".py"):
+        raise ValueError(
+            f'"{value}" is a file; name a function in it, as in task:task, or for a training '
+            f"script, replace entrypoint with script: {{path: {value}}}"
+        )
     names = module.split(".") + attribute.split(".")
     if not colon or not all(name.isidentifier() for name in names):
         raise ValueError(

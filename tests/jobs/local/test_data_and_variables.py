@@ -99,7 +99,7 @@ def test_a_pattern_gives_each_match_a_worker_and_keeps_it_when_a_folder_is_added
         ((), 1, "this worker has no data; pass --data PATH"),
         (("--data=nowhere",), 2, "nowhere does not exist"),
         (("--data=nowhere/*",), 2, "nowhere/* does not exist"),
-        (("--data=site-*", "--workers=1"), 2, "it has 2 matches for 1 workers"),
+        (("--data=site-*", "--workers=1"), 2, "2 matches, but the number of workers is 1"),
         (("--data=site-{index}", "--workers=3"), 2, "run 2 workers with --workers 2"),
     ],
 )
