@@ -205,7 +205,7 @@ def test_on_a_terminal_it_draws_a_table_until_ctrl_c(job, fedjob):
         COLUMNS="120",
     )
     shown = ""
-    while "2 of 3 updates" not in shown or "worker-3" not in shown:
+    while "2 updates (3 needed)" not in shown or "worker-3" not in shown:
         read = terminal.stdout.read(1)
         assert read, shown
         shown += read

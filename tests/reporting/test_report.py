@@ -27,7 +27,8 @@ from support.browser import Tab, references
 from support.events import START
 
 PNG = b"\x89PNG\r\n\x1a\n"
-PLOTS = ("accuracy", "loss", "f1", *OPERATIONS)
+PLOTS = ("accuracy", "loss", "f1", *(name for name in OPERATIONS if name != "bytes"))
+"""Those of `two_rounds`, whose traffic does not vary."""
 
 
 def run_of(folder, events):
@@ -215,7 +216,7 @@ def test_no_text_of_a_plot_is_cut_off(tmp_path, log, monkeypatch):
     )
     monkeypatch.setattr(plots, "picture", fits)
     drawn = plots.draw(read_history(run_of(tmp_path, log)))
-    assert {"epochs", "loss", "test_precision_recall_curve"} <= drawn.keys()
+    assert {"round_trip", "loss", "test_precision_recall_curve"} <= drawn.keys()
     assert [name for name, fit in drawn.items() if not fit] == []
 
 
@@ -295,9 +296,7 @@ def test_of_many_the_worst_are_shown_and_the_page_has_a_bound(tmp_path, log):
 @pytest.mark.slow
 def test_one_worker_is_enough(tmp_path, log):
     html = report(run_of(tmp_path, many(log, workers=1, rounds=3)))
-    assert len(references(html)) == len(
-        {"round_trip", "quorum", "round_duration", "epochs", "loss"}
-    )
+    assert len(references(html)) == len({"round_trip", "quorum", "round_duration", "loss"})
 
 
 def test_tables_are_rebuilt_and_what_the_supervisor_knew_is_kept(tmp_path, two_rounds):

@@ -157,7 +157,9 @@ def test_a_file_without_a_job_gives_one_error(write, content, expected):
 def test_a_file_that_is_not_there(write, tmp_path):
     assert problems_of(Path("nope.yaml")) == ["nope.yaml: no such file"]
     (tmp_path / "folder").mkdir()
-    assert problems_of(Path("folder")) == ["folder: is a directory, not a file"]
+    assert problems_of(Path("folder")) == [
+        "folder: is a directory without a job.yaml; `fedcore init` creates one"
+    ]
     assert problems_of(Path("a\0b")) == ["a\\x00b: cannot be read: embedded null byte"]
     assert problems_of(write("x", "a") / "b") == ["a/b: cannot be read: Not a directory"]
 

@@ -138,7 +138,9 @@ def _read_text(path: Path) -> str:
         hint = f', did you mean "{path.parent / suggestion}"?' if suggestion else ""
         raise invalid_file(source, f"no such file{hint}") from None
     except IsADirectoryError:
-        raise invalid_file(source, "is a directory, not a file") from None
+        raise invalid_file(
+            source, "is a directory without a job.yaml; `fedcore init` creates one"
+        ) from None
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
         raise invalid_file(source, f"cannot be read: {reason}") from None

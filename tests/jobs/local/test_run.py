@@ -252,7 +252,7 @@ def test_an_entrypoint_that_cannot_be_imported_is_found_before_anything_starts(r
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("data", "problem"), [("", "FEDCORE_DATA is not set"), ("train.py", "train.py is a file")]
+    ("data", "problem"), [("", "pass it with --data"), ("train.py", "train.py is a file")]
 )
 def test_a_script_without_its_data_is_refused_before_anything_starts(runs, data, problem):
     (runs.job.parent / "train.py").write_text(
