@@ -202,7 +202,7 @@ def test_pytorch_and_privacy_work_with_all_extras_at_their_floors(wheels, tmp_pa
     summary = installation.run_job("mnist", examples / "mnist.yaml", "--rounds=1", "--workers=2")
     assert summary["metrics"]["accuracy"] > 0.9
     installation.run_job("private", examples / "private.yaml", "--rounds=1")
-    installation.run("fedcore", "init", "project", "--template=script")
+    installation.run("fedcore", "init", "project")
     installation.run_job("script", "project", "--rounds=2")
 
 
