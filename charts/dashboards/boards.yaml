@@ -411,7 +411,7 @@ boards:
               answered in time: max(fedcore_last_round_accepted_updates{<job>})
               needed: max(fedcore_quorum_required_updates{<job>})
               restarted: round(sum(increase(fedcore_worker_registrations_total{<job>, kind="restart"}[$window])))
-      - height: 7
+      - height: 8
         panels:
           - title: Slowest workers, time per epoch
             style: bars

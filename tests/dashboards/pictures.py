@@ -70,7 +70,7 @@ def draw_local_run(folder, scratch):
     port = free_port()
     scrape = {"job_name": "demo", "static_configs": [scrape_target(port)]}
     command = [Path(sys.executable).with_name("fedcore"), "run", "hack/demo/job.yaml"]
-    command += ["--kill", "worker-1@20", "--slow", "worker-3=2.5"]
+    command += ["--kill", "worker-1@20", "--slow", "worker-3=3.3"]
     command += ["--run-dir", str(scratch / "run"), "--metrics-port", str(port), "--no-report"]
     with serve(scratch, [scrape]) as prometheus:
         subprocess.run(command, check=True)
