@@ -316,7 +316,7 @@ def test_a_stolen_key_is_noticed_and_its_owner_outlasts_an_outage_of_the_hub(sub
 
     study.start("thief")
     study.approve_at(["thief"], study.job)
-    eventually(lambda: "another live process" in Path("thief.log").read_text())
+    eventually(lambda: "another process is running as" in Path("thief.log").read_text())
     eventually(
         lambda: "registration_refused" in (study.job.path / "logs/coordinator.log").read_text()
     )

@@ -140,7 +140,7 @@ def test_a_second_holder_of_a_key_is_refused_while_the_first_is_there(study):
     eventually(lambda: study.coordinator.events("worker_registered"))
     second = study.worker("hospital", 0)
     assert second.wait(timeout=HANG_SECONDS) == 2
-    assert "another live process" in second.stderr.read()
+    assert "another process is running as" in second.stderr.read()
     eventually(
         lambda: any(
             "registration_refused" in line and "worker-0" in line for line in study.coordinator.log

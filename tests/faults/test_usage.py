@@ -77,7 +77,7 @@ def test_a_module_that_needs_what_is_not_installed(runs):
 def test_a_port_in_use(runs, flag):
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
-        assert_refused(runs, {}, f"port {port} on 127.0.0.1 is in use", arguments=[flag, str(port)])
+        assert_refused(runs, {}, f"port {port} is in use", arguments=[flag, str(port)])
     assert not runs.run_dir.exists()
 
 
