@@ -262,7 +262,8 @@ def test_the_default_project_trains_on_a_claim_with_gpus_that_kueue_counts(
     kueue, operator, namespace, torch_worker_image, tmp_path
 ):
     # Fill a claim on the queue's node with a folder for each worker.
-    claim = {"kind": "PersistentVolumeClaim", "metadata": {"name": "images"}, "spec": CLAIM["spec"]}
+    spec = CLAIM["spec"] | {"accessModes": ["ReadWriteOnce"]}
+    claim = {"kind": "PersistentVolumeClaim", "metadata": {"name": "images"}, "spec": spec}
     kueue.apply({"apiVersion": "v1", **claim}, namespace=namespace)
     script = (REPOSITORY / "tests/support/image_folders.py").read_text() + (
         "from pathlib import Path\n"
