@@ -173,6 +173,7 @@ def test_markup_in_every_field_of_an_offer_and_in_file_names_is_shown_as_text(si
         "suspended",
         "hub_version",
         "pretrained_models",
+        "settings",
     }
     site.receive({name: "<xss>,b\n<xss>,1\n"})
     site.log("joined", dataset="stays", disclosure="aggregate", columns=[MARKUP])
