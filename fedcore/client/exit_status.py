@@ -23,8 +23,7 @@ if TYPE_CHECKING:
 
 _MAX_TEXT_CHARS = 1024
 _MAX_DETAIL_CHARS = 2048
-_EXIT_QUORUM_FAILED = 3
-"""The reason of an order to stop if the job continues with fewer workers."""
+EXIT_QUORUM_FAILED = 3
 CREATING_TASK = "creating the task"
 """The `ExitStatus.action` of a task that has failed before its first order."""
 
@@ -155,7 +154,7 @@ class ExitStatus:
     @property
     def exit_code(self) -> int:
         """Exit code of the process."""
-        return _EXIT_QUORUM_FAILED if self.quorum_failed else _EXIT_CODES[self.reason]
+        return EXIT_QUORUM_FAILED if self.quorum_failed else _EXIT_CODES[self.reason]
 
 
 ASKED_TO_STOP = ExitStatus(ExitReason.LEFT, "asked to stop")

@@ -83,6 +83,7 @@ class WorkerOptions(_Safeguards):
             "drain_seconds",
             "termination_file",
             "termination_detail",
+            "send_log",
             "lifeline_fd",
             "job_id",
             "temporary_state",
@@ -167,6 +168,9 @@ class WorkerOptions(_Safeguards):
     """File for the termination message, a JSON object that describes why the worker ended."""
     termination_detail: bool = False
     """Whether that message includes the text of an exception, which may quote the data."""
+    send_log: bool = False
+    """Whether a worker without demands sends the end of its log to the coordinator if it fails. The
+    log may quote the data."""
     lifeline_fd: int | None = Field(None, ge=0)
     """Pipe from the parent process. When it closes, this process exits too."""
     metrics_port: int | None = Field(None, ge=0, le=65535)
@@ -270,6 +274,12 @@ class WorkerOptions(_Safeguards):
             self.privacy_ledger,
         )
         return any(demands) or "colluding" in self.model_fields_set
+
+    @property
+    def may_send_log(self) -> bool:
+        """Whether the end of the log leaves this worker after a failure."""
+        trusts_coordinator = not (self.has_demands or self.belongs_to_site)
+        return self.send_log and trusts_coordinator and self.token_file is not None
 
     @property
     def display_name(self) -> str:

@@ -60,6 +60,7 @@ from fedcore.version import build_version
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from fedcore.coordinator.failure_logs import FailureLogKeeper
     from fedcore.coordinator.runtime import Runtime
     from fedcore.coordinator.server.application import Waiting
     from fedcore.coordinator.site_service_interface import SiteService
@@ -99,6 +100,8 @@ class Api:
         Is told when a second process uses a site's key.
     code : str, optional
         Identifies the job's code. A worker that says it has other code is refused.
+    logs : FailureLogKeeper, optional
+        Stores the logs of workers that have failed.
     """
 
     def __init__(
@@ -107,7 +110,9 @@ class Api:
         token_key: str,
         sites: SiteService | None = None,
         code: str | None = None,
+        logs: FailureLogKeeper | None = None,
     ) -> None:
+        self._logs = logs
         self._code = code
         self._runtime = runtime
         self._sites = sites
@@ -193,6 +198,8 @@ class Api:
                 return await self._register(_parse_struct(Hello.model_validate, hello), waiting)
             case "fedcore.challenge", [str(question)]:
                 return self._challenge(question)
+            case "fedcore.keep_log", [str(token), bytes(log)]:
+                return await self._keep_log(token, log)
             case _, [str(session), *arguments]:
                 return await self._answer_worker(method, session, arguments, waiting)
             case _:
@@ -246,6 +253,13 @@ class Api:
                 "this coordinator was started without --token-key, so it cannot prove who it is",
             )
         return asdict(self._challenger.challenge(question))
+
+    async def _keep_log(self, token: str, log: bytes) -> dict[str, Any]:
+        sender = read_token(self._token_key, token) if self._token_key else None
+        if sender is None or self._logs is None:
+            raise RpcFaultError(FaultCode.UNAUTHORIZED, "only a worker with a token can send a log")
+        await self._logs.keep(sender, log)
+        return {}
 
     async def _register(self, hello: Hello, waiting: Waiting) -> dict[str, Any]:
         """Check a worker's token, and ask the engine to register the worker."""

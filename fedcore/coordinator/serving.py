@@ -17,6 +17,7 @@ from fedcore._util.process.log import log_event
 from fedcore.aggregation.tensors.kernels import kernels
 from fedcore.coordinator.api import Api
 from fedcore.coordinator.errors import StartupError, UnwritableError
+from fedcore.coordinator.failure_logs import FailureLogKeeper
 from fedcore.coordinator.input_files import read_token_key, read_trackers
 from fedcore.coordinator.job_file import JobFile, JobInput, changes
 from fedcore.coordinator.late_delivery import announce_wait, has_only_to_deliver
@@ -211,7 +212,8 @@ class Coordinator:
             promises_results=options.results_seconds > 0,
         )
         self._sites = SitesOnDemand(self._runtime, create_sites)
-        api = Api(self._runtime, self._token_key, self._sites, self._job_file.current.code)
+        logs = FailureLogKeeper(self._runtime.engine, options.run_dir, self._storage)
+        api = Api(self._runtime, self._token_key, self._sites, self._job_file.current.code, logs)
         limits = Limits()
         routes = RpcEndpoint(api, limits).routes() + TransferEndpoint(api, limits).routes()
         if self._token_key:

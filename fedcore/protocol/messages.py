@@ -94,6 +94,8 @@ MAX_REASON_CHARS = 512
 """Maximum length of a reason for declining an order."""
 BUDGET_SPENT = "privacy_budget_spent"
 """Reason for declining training that would exceed the worker's privacy budget."""
+MAX_LOG_BYTES = 16 * 1024
+"""How much of the end of a log ``fedcore.keep_log`` keeps."""
 MAX_EPSILON = 50.0
 """Maximum privacy budget of a job."""
 

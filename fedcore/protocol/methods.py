@@ -83,6 +83,11 @@ METHODS: dict[str, Method] = {
     "fedcore.leave": Method(
         "struct", {"session": "string", "reason": "string"}, "Leave the job, with a reason."
     ),
+    "fedcore.keep_log": Method(
+        "struct",
+        {"token": "string", "log": "base64"},
+        "Store the end of a failed worker's log with the run. The worker need not have registered.",
+    ),
     "fedcore.status": Method("struct", {"session": "string"}, "Return the job's progress."),
     "system.listMethods": Method("array", {}, "Return the names of all methods."),
     "system.methodHelp": Method("string", {"name": "string"}, "Return a method's help text."),
@@ -98,6 +103,7 @@ _PYTHON_TYPES: Mapping[str, tuple[type, ...]] = {
     "int": (int,),
     "double": (float, int),
     "struct": (dict,),
+    "base64": (bytes,),
 }
 """Accepted Python types by XML-RPC type. An int is accepted for a double, since many clients send
 60 for 60.0."""

@@ -362,6 +362,11 @@ class Spec(Model):
         return None
 
     @property
+    def keeps_failure_logs(self) -> bool:
+        """Whether a failed worker's log may leave its pod. It can quote what the job protects."""
+        return self.privacy is None and self.masking is None
+
+    @property
     def privacy_plan(self) -> PrivacyPlan | None:
         """The plan from which workers calibrate their noise, or None if they add none."""
         if self.privacy is None or self.client_privacy is not None:

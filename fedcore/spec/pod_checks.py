@@ -50,6 +50,7 @@ WORKER_ENV = (
     "FEDCORE_DRAIN_SECONDS",
     "FEDCORE_STATE_DIR",
     "FEDCORE_TERMINATION_DETAIL",
+    "FEDCORE_SEND_LOG",
 )
 """Environment variables that the operator sets on workers."""
 RESERVED_PATHS = ("/etc/fedcore", "/var/lib/fedcore", "/run/fedcore", "/srv/fedcore")

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from fedcore.client.exit_status import ExitStatus
     from fedcore.client.options import WorkerOptions
     from fedcore.worker.extensions import WorkerExtensions
+    from fedcore.worker.failure_log import FailureLog
     from fedcore.worker.stalls import StallTimer
 
 
@@ -42,6 +43,7 @@ def _work(
     load_extensions: Callable[[WorkerOptions], WorkerExtensions] | None,
     options: WorkerOptions,
     timer: StallTimer,
+    failure_log: FailureLog | None,
 ) -> int:
     """Set up the worker's process, run the worker until it ends, and return the exit code."""
     signals = SignalHandler(options.stop_seconds, options.drain_seconds)
@@ -70,7 +72,7 @@ def _work(
 
     # `give_up` runs if the worker has not stopped in time after a signal.
     signals.on_overdue(give_up)
-    status = worker.run()
+    status = worker.run(failure_log)
     ready.remove()
     return _end(options, status)
 

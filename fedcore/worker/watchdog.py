@@ -18,13 +18,14 @@ import signal
 import sys
 import tempfile
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedcore._util.process.log import log_event
-from fedcore.client.exit_status import STOP_OVERDUE, write_termination
+from fedcore.client.exit_status import EXIT_QUORUM_FAILED, STOP_OVERDUE, write_termination
 from fedcore.worker.busy_check import BusyCheck
+from fedcore.worker.failure_log import FailureLog
 from fedcore.worker.signals import DRAIN_SIGNAL, EXIT_KILLED, STOP_SIGNALS, SignalPipes
 from fedcore.worker.stalls import MAX_TICK_SECONDS, StallTimer
 
@@ -43,7 +44,9 @@ _EXIT_BY_SIGNAL = 128
 """A shell adds this to the number of the signal that has killed a process."""
 
 
-def run_watched(options: WorkerOptions, work: Callable[[WorkerOptions, StallTimer], int]) -> int:
+def run_watched(
+    options: WorkerOptions, work: Callable[[WorkerOptions, StallTimer, FailureLog | None], int]
+) -> int:
     """Call ``work`` in a child process, and again in a new one whenever it stalls.
 
     Return its exit code, in both processes.
@@ -55,14 +58,21 @@ def run_watched(options: WorkerOptions, work: Callable[[WorkerOptions, StallTime
     if options.state_dir is not None:  # creating the temporary folder may have failed
         stalls_file = options.state_dir.absolute() / f".{options.display_name}.stalls"
     timer = StallTimer(stalls_file)
+    failure_log = FailureLog(options) if options.may_send_log else None
     watchdog = _Watchdog(options, timer)
     gc.freeze()  # keep the garbage collector from copying the pages that parent and child share
     code = None
     while code is None:
         lifeline = watchdog.fork()
         if lifeline is not None:  # this is the child
-            return work(options.model_copy(update={"lifeline_fd": lifeline}), timer)
-        code = watchdog.watch()
+            if failure_log is not None:
+                failure_log.redirect_output()
+            return work(options.model_copy(update={"lifeline_fd": lifeline}), timer, failure_log)
+        with nullcontext() if failure_log is None else failure_log.relaying():
+            code = watchdog.watch()
+    has_failed = code not in {0, EXIT_QUORUM_FAILED, EXIT_KILLED}
+    if has_failed and failure_log is not None:
+        failure_log.send_after_death()
     if options.temporary_state and options.state_dir is not None:
         shutil.rmtree(options.state_dir, ignore_errors=True)
     return code

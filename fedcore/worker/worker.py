@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from fedcore.tasks.context import Context
     from fedcore.tasks.task import Task
     from fedcore.worker.assembly import WorkerAssembly
+    from fedcore.worker.failure_log import FailureLog
     from fedcore.worker.readiness import ReadinessFile
     from fedcore.worker.signals import SignalHandler
 
@@ -46,7 +47,8 @@ if TYPE_CHECKING:
 _MODEL_GONE_SECONDS = 1.0
 """Longest pause before asking for the next order, after a model could not be downloaded."""
 _KINDS_WITHOUT_NEW_WORK = {OrderKind.WAIT, OrderKind.SUM, OrderKind.STOP}
-_LEAVES_JOB = {ExitReason.LEFT, ExitReason.CRASHED, ExitReason.INVALID, ExitReason.DISK_FULL}
+_FAILURES = {ExitReason.CRASHED, ExitReason.INVALID, ExitReason.DISK_FULL}
+_LEAVES_JOB = {ExitReason.LEFT, *_FAILURES}
 """Exit reasons that the coordinator does not know about. The worker reports them, so that it is not
 awaited for three missed heartbeats."""
 
@@ -128,7 +130,7 @@ class WorkerLoop:
         assert self._site is not None
         return self._site.create_policy_gate(self._options)
 
-    def run(self) -> ExitStatus:
+    def run(self, failure_log: FailureLog | None = None) -> ExitStatus:
         """Work until the job has ended, an error occurs or a signal arrives; return why."""
         try:
             self._work()
@@ -138,6 +140,8 @@ class WorkerLoop:
             log_failure("worker_failed", error)
             crashed = ExitStatus(ExitReason.CRASHED, describe_error(error), detail=str(error))
             status = self._diagnose(crashed, error)
+        if status.reason in _FAILURES and failure_log is not None:
+            failure_log.send_after_failure(status, self._stopping)
         if status.reason in _LEAVES_JOB:
             self._session.leave(status)
         self._stopping.set()

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 _XML = "text/xml"
 _REGISTER = "fedcore.register"
 _SUBMIT = "fedcore.submit"
-_CHALLENGE = "fedcore.challenge"
+_WITHOUT_SESSION = frozenset({"fedcore.challenge", "fedcore.keep_log"})
 _LONG_POLLS = frozenset({"fedcore.next_task", "fedcore.heartbeat"})
 _FAULTS = {413: FaultCode.TOO_LARGE, 503: FaultCode.BUSY}
 """The fault that stands for an HTTP status; any other status is a bad request."""
@@ -251,7 +251,7 @@ class RpcEndpoint:
                 "unknown_method",
             )
         params = call.params
-        if call.method == _CHALLENGE:
+        if call.method in _WITHOUT_SESSION:
             return params
 
         if call.method == _REGISTER:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
@@ -16,7 +17,7 @@ from fedcore._util.process.log import log_event
 from fedcore.coordinator.storage.checkpoints import CheckpointStore
 from fedcore.coordinator.storage.held_sums import HeldSums
 from fedcore.coordinator.storage.run_storage import RunStorage
-from fedcore.protocol.run_files import MODEL, RESULTS, SUM, VERSIONS
+from fedcore.protocol.run_files import FAILURE_LOGS, MODEL, RESULTS, SUM, VERSIONS
 from fedcore.runs.event_reader import count_continuations
 from fedcore.runs.object_storage.bucket import Bucket
 from fedcore.runs.object_storage.errors import BucketError, BucketUnavailableError
@@ -76,6 +77,8 @@ class BucketStorage(RunStorage):
             self.earlier_continuations = manifest.earlier_continuations
         elif uid and manifest.run_id:  # creating the job again is a request to continue its run
             self.earlier_continuations = count_continuations(self._run_dir) + 1
+            # Its pods count their attempts from 1 again, and are not to blame for earlier failures.
+            shutil.rmtree(self._run_dir / FAILURE_LOGS, ignore_errors=True)
         log_event(
             "bucket_opened",
             url=self._working_copy.bucket.url,
@@ -101,6 +104,10 @@ class BucketStorage(RunStorage):
         """Commit the whole run directory."""
         self._commit_all()
         self._started = True
+
+    async def commit_failure_logs(self) -> None:
+        """Commit them. If the bucket is unavailable, the end of the run commits them."""
+        await asyncio.to_thread(self._commit_events, FAILURE_LOGS)
 
     def commit_end(self) -> asyncio.Future[None]:
         """Commit the whole run directory, and then publish the results."""
@@ -163,15 +170,15 @@ class BucketStorage(RunStorage):
                 earlier_continuations=self.earlier_continuations,
             )
 
-    def _commit_events(self) -> None:
-        """Commit the logs.
+    def _commit_events(self, *entries: str) -> None:
+        """Commit the logs, and these other entries of the run directory.
 
         Nothing depends on this commit, so an outage is only logged: it may be over before the next
         checkpoint.
         """
         with suppress(BucketError), self._commit_guard():
             try:
-                self._working_copy.commit(())
+                self._working_copy.commit(entries)
             except (BucketUnavailableError, OSError) as error:
                 log_event("events_not_committed", at="warning", error=str(error))
 

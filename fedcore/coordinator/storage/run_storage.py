@@ -53,6 +53,9 @@ class RunStorage:
     def commit_start(self) -> None:
         """Make the changes from startup durable, before any worker is served."""
 
+    async def commit_failure_logs(self) -> None:
+        """Make the logs of failed workers durable, if that is possible at the moment."""
+
     def commit_end(self) -> asyncio.Future[None] | None:
         """Start making the end of the run durable.
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 from fedcore._util.installation import describe_missing_extension
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.kubernetes.explain import explain
+from fedcore.jobs.kubernetes.failure_logs import quote_lost_logs, read_lost_logs
 from fedcore.jobs.kubernetes.fetch import find_retained_run
 from fedcore.jobs.kubernetes.kubectl import Kubectl
 from fedcore.jobs.kubernetes.logs import read_logs
@@ -98,7 +99,7 @@ class KubernetesBackend:
         """Return a job by name, or the newest one for ``latest``.
 
         A job that was deleted is found by its name or that of its claim, as long as the claim
-        exists. Only its files and its summary can be read.
+        exists. Only its files, its summary and the logs of its failed workers can be read.
         """
         source = self._source(name)
         if source.find() is not None:
@@ -191,7 +192,9 @@ class KubernetesJob:
 
     def explain(self) -> list[Remark]:
         """Return the job's state, what blocks it, and whether it can be continued."""
-        return explain(self._source.read(), datetime.now(UTC), self.command)
+        snapshot = self._source.read()
+        remarks = explain(snapshot, datetime.now(UTC), self.command)
+        return [*remarks, *quote_lost_logs(self._source, snapshot)]
 
     def blockers(self) -> list[Blocker]:
         """Return nothing, because only sites can refuse a job."""
@@ -199,6 +202,8 @@ class KubernetesJob:
 
     def logs(self, selection: LogSelection) -> Iterator[str]:
         """Yield lines of the pods' logs, each with the name of its pod in front."""
+        if self._retained is not None:
+            return read_lost_logs(self._source, self._retained, selection)
         return read_logs(self._source, selection)
 
     def event_log(self) -> Iterator[Event]:

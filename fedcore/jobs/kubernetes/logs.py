@@ -2,7 +2,7 @@
 
 The operator keeps the pod of each current attempt and of the one before it, whose log shows why it
 ended. A job that is stopped loses its pods, so ``stop`` keeps the end of their logs in a local
-file.
+file. For a worker that has failed, `fedcore.jobs.kubernetes.failure_logs` stands in for its pod.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 from fedcore._util.text import first_names, printable
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.kubernetes.errors import ApiError
+from fedcore.jobs.kubernetes.failure_logs import find_lost_attempts, is_selected, read_lost_logs
 from fedcore.jobs.kubernetes.pods import container_statuses
 
 if TYPE_CHECKING:
@@ -50,10 +51,18 @@ def read_logs(source: JobSource, selection: LogSelection) -> Iterator[str]:
         source.messenger.say(f"note: job {source.name} is stopped; these lines are in {kept_file}")
         yield from _read_kept_logs(kept_file, snapshot, selection)
         return
+
+    lost_lines = []
+    if any(is_selected(attempt, snapshot, selection) for attempt in find_lost_attempts(snapshot)):
+        lost_lines = list(read_lost_logs(source, snapshot, selection))
+    yield from lost_lines
+
     if selection.follow:
         yield from _follow_logs(source, snapshot, selection)
         return
     pods = select_pods(snapshot, selection)
+    if lost_lines and not pods:
+        return
     if not snapshot.pods:
         raise JobError(f"job {source.name} has no pods; `{source.command('why')}` explains why")
     if not pods:

@@ -74,7 +74,7 @@ def _fetch_files(source: JobSource, snapshot: Snapshot, folder: Path) -> None:
     pod = running_coordinator(snapshot)
     if pod is not None:
         _fetch_run(partial(fetch, source.kubectl, pod.name, pod.role), folder)
-    elif snapshot.claim and _is_volume_free(snapshot):
+    elif snapshot.claim and is_volume_free(snapshot):
         with reader_pod(source, snapshot) as name:
             _fetch_run(partial(fetch, source.kubectl, name, READER_CONTAINER), folder)
     elif snapshot.url:
@@ -95,7 +95,7 @@ def _fetch_files(source: JobSource, snapshot: Snapshot, folder: Path) -> None:
         )
 
 
-def _is_volume_free(snapshot: Snapshot) -> bool:
+def is_volume_free(snapshot: Snapshot) -> bool:
     """Return whether a coordinator has used the volume, and none is about to mount it."""
     status = snapshot.status
     # The claim is created with the first coordinator, which a job in a queue has yet to get.

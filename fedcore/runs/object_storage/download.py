@@ -13,6 +13,7 @@ from fedcore._util.process.log import log_event
 from fedcore.protocol.run_files import (
     BEST_MODEL,
     EVENTS,
+    FAILURE_LOGS,
     JOB,
     LEDGER,
     MODEL,
@@ -117,7 +118,7 @@ def restore(bucket: Bucket, manifest: Manifest, run_dir: Path) -> list[str]:
         )
     for name in damaged:
         # The entry of a file is the first component of its path in the run directory.
-        if entry_of(name) in {SUMMARY, RESULTS}:
+        if entry_of(name) in {SUMMARY, RESULTS, FAILURE_LOGS}:
             (run_dir / name).unlink()
     damaged_checkpoint_urls = [url for name, url in damaged.items() if entry_of(name) == VERSIONS]
 
@@ -196,6 +197,24 @@ def download_run(url: str, folder: Path, *, models: bool) -> Manifest:
         manifest = latest
         for name in names:
             (folder / name).unlink()
+
+
+def download_failure_logs(url: str, uid: str, folder: Path) -> None:
+    """Copy the logs of the failed workers of the job with this UID into a folder.
+
+    Raises
+    ------
+    BucketError
+        An object is damaged, or a request has failed.
+    """
+    bucket = Bucket(url, INTERACTIVE_RETRY_SECONDS)
+    manifest, _ = Manifest.read(bucket)
+    if manifest.uid != uid:
+        return
+    names = [name for name in manifest.files if entry_of(name) == FAILURE_LOGS]
+    damaged = _download_all(bucket, manifest, names, folder)
+    if damaged:
+        raise BucketError(f"{damaged[0]} is missing or damaged")
 
 
 def _download_all(

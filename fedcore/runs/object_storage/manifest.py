@@ -18,6 +18,7 @@ from pydantic import BaseModel, ConfigDict, Field
 from fedcore._util.files.checksums import dump_checked, load_checked
 from fedcore.protocol.run_files import (
     EVENTS,
+    FAILURE_LOGS,
     JOB,
     LEDGER,
     RESULTS,
@@ -40,14 +41,14 @@ PROBES = "checkpoints/probes"
 
 LOGS = (EVENTS, LEDGER)
 """Files that only grow while a coordinator runs."""
-STORED = (JOB, *LOGS, SUMMARY, VERSIONS, SUM, RESULTS)
+STORED = (JOB, *LOGS, SUMMARY, VERSIONS, SUM, RESULTS, FAILURE_LOGS)
 """Files and folders of a run directory that are kept in the bucket. Models and tables are generated
 from them."""
 _NAME = "|".join(
     [
         *map(re.escape, (JOB, *LOGS, SUMMARY)),
         rf"{VERSIONS}/({RETAINED}/)?\d+\.(json|safetensors|optimizer)",
-        rf"({SUM}|{RESULTS})/[^./][^/]*",
+        rf"({SUM}|{RESULTS}|{FAILURE_LOGS})/[^./][^/]*",
     ]
 )
 _SCHEMA = 1

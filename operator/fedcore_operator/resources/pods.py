@@ -263,6 +263,7 @@ def _worker_env(job: Job, index: int) -> dict[str, str]:
         "FEDCORE_READY_FILE": _READY_FILE,
         # The kubelet publishes the termination message, and an exception may quote the data.
         "FEDCORE_TERMINATION_DETAIL": "0",
+        "FEDCORE_SEND_LOG": "1" if job.spec.keeps_failure_logs else "0",
     }
     if job.spec.security.tls:
         env["FEDCORE_CA_FILE"] = f"{_CA_DIR}/ca.crt"

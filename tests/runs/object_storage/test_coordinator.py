@@ -8,6 +8,8 @@ import threading
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from tempfile import mkdtemp
 
 import obstore
 import pytest
@@ -23,10 +25,12 @@ from fedcore.coordinator.storage import bucket_storage, bucket_wait
 from fedcore.http_server.server import HttpServer
 from fedcore.protocol.progress_response import Progress
 from fedcore.protocol.run_files import EVENTS, MODEL, SUMMARY
+from fedcore.runs.failure_logs import read_failure_logs
 from fedcore.runs.object_storage.bucket import Bucket
+from fedcore.runs.object_storage.download import download_failure_logs
 from fedcore.runs.object_storage.manifest import MANIFEST, PARTS, Manifest
 from fedcore.runs.object_storage.working_copy import WorkingCopy
-from support.coordinator import KEY, Coordinator, Worker, model
+from support.coordinator import KEY, Coordinator, Worker, model, token_of
 from support.json_lines import read_json_lines
 from support.limits import HANG_SECONDS
 from support.waiting import eventually
@@ -413,3 +417,20 @@ def test_why_explains_a_run_that_has_not_ended(tmp_path, capsys):
     assert said.startswith(
         f"{URL} has completed 1 of 2 rounds, and has not ended. Its coordinator last wrote"
     )
+
+
+def test_a_failed_workers_log_stays_in_the_bucket_for_its_own_job(tmp_path):
+    def download(uid):
+        folder = Path(mkdtemp(dir=tmp_path))
+        download_failure_logs(URL, uid, folder)
+        return read_failure_logs(folder)
+
+    with Pod(tmp_path / "first").running() as worker:
+        worker.rpc.fedcore.keep_log(token_of(0), b"the error")
+        assert download("first") == {(0, 1): ["the error"]}, "before the call has returned"
+    complete(Pod(tmp_path / "restarted"))
+    assert download("first") == {(0, 1): ["the error"]}
+    assert download("second") == {}
+
+    complete(Pod(tmp_path / "second", rounds=3, uid="second"))
+    assert download("second") == {}

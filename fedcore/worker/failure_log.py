@@ -1,0 +1,155 @@
+"""Send the end of a failed worker's log to the coordinator, so that it outlives the pod.
+
+The worker's output passes through its watchdog, which remembers the end. So the log has what native
+libraries and child processes print too, and code that holds the GIL cannot block it.
+
+The worker sends the log before it leaves the job, because its leaving may end the job. If it dies
+instead, as from a segmentation fault, the watchdog sends it.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import sys
+import threading
+import time
+from contextlib import closing, contextmanager, suppress
+from multiprocessing import Pipe
+from typing import TYPE_CHECKING
+
+from fedcore._util.process.log import log_event
+from fedcore._util.text import one_line
+from fedcore.client.transport.errors import (
+    CaFileError,
+    HttpStatusError,
+    TransientError,
+    WrongCoordinatorError,
+)
+from fedcore.protocol.errors import RpcFaultError
+from fedcore.protocol.messages import MAX_LOG_BYTES
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from fedcore.client.exit_status import ExitStatus
+    from fedcore.client.options import WorkerOptions
+
+_STDOUT_AND_STDERR = (1, 2)
+_PIPE_BYTES = 2**20
+"""One read of this size empties a pipe."""
+_MAX_ERROR_CHARS = 2000
+_ANSWER_SECONDS = 10.0
+_PAUSE_SECONDS = 1.0
+_PATIENCE_SECONDS = 60.0
+"""How long to wait for the coordinator. Its pod may start later than that of a worker."""
+
+
+class FailureLog:
+    """The end of the output of a worker's processes. Create it before the watchdog forks."""
+
+    def __init__(self, options: WorkerOptions) -> None:
+        self._options = options
+        self._pipes = {stream: os.pipe() for stream in _STDOUT_AND_STDERR}
+        self._watchdog_end, self._worker_end = Pipe()
+        """Over this connection, the worker asks for the log and gets it."""
+        self._tail = bytearray()
+        self._was_handed_over = False
+
+    # -- in the worker's process -------------------------------------------------------------------
+
+    def redirect_output(self) -> None:
+        """Write stdout and stderr to the watchdog from now on."""
+        for stream, (_reader, writer) in self._pipes.items():
+            os.dup2(writer, stream)
+
+    def send_after_failure(self, status: ExitStatus, stopping: threading.Event) -> None:
+        """Send the log, with the error as its last line. ``stopping`` ends the retries."""
+        for stream in (sys.stdout, sys.stderr):
+            with suppress(OSError, ValueError):  # the task may have closed it
+                stream.flush()
+        self._worker_end.send_bytes(b"")
+        tail = self._worker_end.recv_bytes()
+        error = one_line(status.message_with_detail)[:_MAX_ERROR_CHARS]
+        log = (tail.rstrip() + f"\nerror: {error}\n".encode()).lstrip()
+        if self._try_to_send(log):
+            return
+
+        log_event("waiting_to_send_log", max_s=round(_PATIENCE_SECONDS), error=error)
+        deadline = time.monotonic() + _PATIENCE_SECONDS
+        while time.monotonic() < deadline and not stopping.wait(_PAUSE_SECONDS):
+            if self._try_to_send(log):
+                return
+        log_event("log_not_kept", at="warning", error="the coordinator does not respond")
+
+    # -- in the watchdog ---------------------------------------------------------------------------
+
+    @contextmanager
+    def relaying(self) -> Iterator[None]:
+        """Pass the worker's output on, in a thread that has ended before the next fork."""
+        stop_reader, stop_writer = os.pipe()
+        thread = threading.Thread(target=self._relay, args=[stop_reader], name="log")
+        thread.start()
+        try:
+            yield
+        finally:
+            os.close(stop_writer)
+            thread.join()
+            os.close(stop_reader)
+
+    def send_after_death(self) -> None:
+        """Make one attempt to send the log, unless the worker has seen to that."""
+        if not self._was_handed_over:
+            self._try_to_send(bytes(self._tail))
+
+    def _relay(self, stop: int) -> None:
+        readers = [reader for reader, _writer in self._pipes.values()]
+        question = self._watchdog_end.fileno()
+        while True:
+            events, _, _ = select.select([*readers, question, stop], [], [])
+            # The output comes first: all that was written before a question belongs in the answer.
+            self._copy_output()
+            if stop in events:
+                return
+            if question in events:
+                self._watchdog_end.recv_bytes()
+                self._watchdog_end.send_bytes(self._tail)
+                self._was_handed_over = True
+
+    def _copy_output(self) -> None:
+        for stream, (reader, _writer) in self._pipes.items():
+            has_output, _, _ = select.select([reader], [], [], 0)
+            if not has_output:
+                continue
+            output = os.read(reader, _PIPE_BYTES)
+            self._tail += output
+            del self._tail[:-MAX_LOG_BYTES]
+            # A closed stream must not stop a worker.
+            with suppress(OSError), open(stream, "wb", closefd=False) as file:
+                file.write(output)
+
+    # -- in both -----------------------------------------------------------------------------------
+
+    def _try_to_send(self, log: bytes) -> bool:
+        """Send a log with the worker's token. Return False if a retry may help."""
+        from fedcore.client.transport.http import HttpClient  # the watchdog rarely needs it
+
+        options = self._options
+        assert options.token_file is not None
+        client = HttpClient(options.coordinator, options.ca_file, pinned=options.fingerprint)
+        try:
+            with closing(client):
+                token = options.token_file.read_text(encoding="utf-8").strip()
+                parameters = (token, log[-MAX_LOG_BYTES:])
+                client.call("fedcore.keep_log", parameters, answer_seconds=_ANSWER_SECONDS)
+        except TransientError:
+            return False
+        except (
+            CaFileError,
+            HttpStatusError,
+            OSError,
+            RpcFaultError,
+            WrongCoordinatorError,
+        ) as error:
+            log_event("log_not_kept", at="warning", error=str(error))
+        return True

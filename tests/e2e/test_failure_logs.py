@@ -1,0 +1,160 @@
+"""A task's error can be read after its pods are gone, but only with ``logs`` and ``why``.
+
+All jobs are submitted at once, and fail beside each other.
+"""
+
+import json
+from urllib.parse import urlsplit
+
+import pytest
+import yaml
+
+from support.seaweedfs import BUCKET
+from support.waiting import eventually
+from tests.e2e.fedjob import Fedjob
+from tests.e2e.jobs import Job
+from tests.e2e.test_profiles import object_store
+
+pytestmark = pytest.mark.e2e
+
+MARKER = "marker of row 7"
+# In two parts, because the project's code is no secret, and a traceback quotes it.
+RAISE = 'raise RuntimeError("\\x1b[31m marker of " + "row 7")'
+TASK = """\
+import numpy as np
+from fedcore.tasks import Trained
+{at_import}
+class Count:
+    def __init__(self, context): pass
+    def samples(self): return 10
+    def initial_weights(self, seed): return {{"w": np.zeros(1)}}
+    def train(self, weights, work):
+        {in_round}
+        return Trained(weights, 10)
+"""
+SCRIPT = f"""\
+import numpy as np
+import fedcore
+model = {{"w": np.zeros(1)}}
+fedcore.sync(model, samples=10)
+{RAISE}
+"""
+AT_IMPORT = {"task.py": TASK.format(at_import=RAISE, in_round="")}
+IN_ROUND = {"task.py": TASK.format(at_import="", in_round=RAISE)}
+ONCE = {"replicas": 1, "maxRestartsPerWorker": 0}
+MASKED = {"security": {"secureAggregation": {"mode": "required"}}}
+KEPT = ["import-volume", "round-volume", "import-bucket", "round-bucket", "script"]
+WITHHELD = ["masked", "private"]
+
+
+@pytest.fixture(scope="module")
+def store(cluster):
+    with object_store(cluster) as variables, pytest.MonkeyPatch.context() as patch:
+        for name, value in variables.items():
+            patch.setenv(name, value)
+        yield variables
+
+
+@pytest.fixture(scope="module")
+def fedjob(cluster, operator, store, tmp_path_factory):
+    """The plugin, in a namespace whose jobs have all failed, and have lost their workers' pods."""
+    folder = tmp_path_factory.mktemp("logs")
+    with cluster.namespace() as namespace:
+        fedjob = Fedjob.installed(cluster, namespace, folder)
+        cluster.apply(allow_store(store), namespace=namespace)
+        projects = {
+            "import-volume": (AT_IMPORT, {}),
+            "round-volume": (IN_ROUND, {}),
+            "import-bucket": (AT_IMPORT, in_bucket(f"{namespace}/import", store)),
+            "round-bucket": (IN_ROUND, in_bucket(f"{namespace}/round", store)),
+            "script": ({"train.py": SCRIPT}, {"task": {"script": "train.py"}}),
+            "masked": (IN_ROUND, MASKED | {"workers": ONCE | {"replicas": 3}}),
+            "private": (AT_IMPORT, {"privacy": {"unit": "client", "epsilon": 8}}),
+            "unmet": (IN_ROUND | {"requirements.txt": "numpy<1\n"}, {}),
+        }
+        for name, (files, spec) in projects.items():
+            submit(fedjob, name, files, spec)
+        for name in projects:
+            Job(cluster, namespace, name).wait_end()
+        for name in WITHHELD:
+            assert MARKER in fedjob("logs", name), "the pod has it"
+        workers = ("pods", f"--namespace={namespace}", "--selector=fedcore.dev/role=worker")
+        cluster.kubectl("delete", *workers)
+        yield fedjob
+
+
+def allow_store(store):
+    address = urlsplit(store["AWS_ENDPOINT_URL"])
+    rule = {
+        "to": [{"ipBlock": {"cidr": f"{address.hostname}/32"}}],
+        "ports": [{"port": address.port}],
+    }
+    coordinators = {"matchLabels": {"fedcore.dev/role": "coordinator"}}
+    return {
+        "apiVersion": "networking.k8s.io/v1",
+        "kind": "NetworkPolicy",
+        "metadata": {"name": "store"},
+        "spec": {"podSelector": coordinators, "policyTypes": ["Egress"], "egress": [rule]},
+    }
+
+
+def in_bucket(prefix, store):
+    env = [{"name": name, "value": value} for name, value in store.items()]
+    template = {"spec": {"containers": [{"name": "coordinator", "env": env}]}}
+    return {"coordinator": {"checkpoint": {"url": f"s3://{BUCKET}/{prefix}"}, "template": template}}
+
+
+def submit(fedjob, name, files, spec):
+    manifest = {
+        "apiVersion": "fedcore.dev/v1alpha1",
+        "kind": "FederatedJob",
+        "metadata": {"name": name},
+        "spec": {"rounds": 1, "task": {"entrypoint": "task:Count"}, "workers": ONCE} | spec,
+    }
+    project = fedjob.folder / name
+    project.mkdir()
+    for file, text in (files | {"job.yaml": yaml.safe_dump(manifest)}).items():
+        (project / file).write_text(text)
+    fedjob("submit", str(project), "--detach")
+
+
+@pytest.mark.parametrize("name", KEPT)
+def test_logs_and_why_have_the_error(fedjob, name):
+    logs = fedjob("logs", name, "--role=worker")
+    assert f"[{name}-worker-0-1] error: " in logs
+    assert "Traceback" in logs or name.startswith("import")
+    for text in (logs, fedjob("why", name)):
+        assert f"\\x1b[31m {MARKER}" in text
+        assert "\x1b" not in text
+
+
+@pytest.mark.parametrize("name", ["round-volume", "round-bucket"])
+def test_the_report_does_not(fedjob, name):
+    copy = fedjob.folder / f"copy-of-{name}"
+    assert MARKER not in fedjob("report", name, f"--run-dir={copy}")
+    files = [file for file in copy.rglob("*") if file.is_file()]
+    assert {"report.html", "events.jsonl"} <= {file.name for file in files}
+    assert not [file for file in files if MARKER.encode() in file.read_bytes()]
+
+
+def test_nor_do_statuses_events_or_the_coordinators_log(fedjob):
+    objects = fedjob.cluster.get("fj,events,pods", f"--namespace={fedjob.namespace}")
+    assert "RuntimeError" in json.dumps(objects)
+    assert MARKER not in json.dumps(objects)
+    assert MARKER not in fedjob("logs", "round-volume", "--role=coordinator")
+
+
+@pytest.mark.parametrize("name", WITHHELD)
+def test_with_masks_or_privacy_it_goes_with_the_pod(fedjob, name):
+    assert MARKER not in fedjob("logs", name) + fedjob("why", name)
+
+
+def test_the_status_keeps_why_the_requirements_are_not_met(fedjob):
+    assert "cannot install the requirements" in fedjob("why", "unmet")
+
+
+def test_the_claim_of_a_deleted_job_still_has_the_log(fedjob):
+    job = Job(fedjob.cluster, fedjob.namespace, "import-volume")
+    job.kubectl("delete", "fj", job.name)
+    eventually(lambda: not job.pods(), "the deletion of its pods")
+    assert MARKER in fedjob("logs", job.name)
