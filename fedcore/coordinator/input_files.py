@@ -108,7 +108,8 @@ def _open_checked(path: Path, spool: Path) -> tuple[SpoolFile, CheckedLayout]:
         spool.mkdir(parents=True, exist_ok=True)
         with TemporaryFile(dir=spool) as temporary:
             copy = SpoolFile(os.dup(temporary.fileno()))
-        return copy, write_widened(StoredFile(checked, file.readinto_at), copy.write)
+        widened = write_widened(StoredFile(checked, file.readinto_at), copy.write)
+        return copy, CheckedLayout(replace(widened.layout, lineage=checked.layout.lineage))
 
 
 def merge_layouts(start: Layout, task: Layout) -> Layout:

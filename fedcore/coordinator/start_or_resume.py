@@ -33,6 +33,7 @@ from fedcore.protocol.events import (
     RunStarted,
     SpecChanged,
 )
+from fedcore.protocol.lineage import Lineage
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import EVENTS, LEDGER, RESULTS, SPOOL, STATE
 from fedcore.runs.continuation import RunMismatchError, check_same_job, check_same_run, reopen_run
@@ -233,7 +234,8 @@ class RunOpener:
         # 3. Restore the engine.
         saved = None if resumed is None else _read_saved_state(resumed, scheme)
         version = 0 if resumed is None else resumed.version
-        scheme.open_ledger(self._run_dir / LEDGER, self._job.name, run_id, version)
+        earlier = self._find_lineage(past, initial)
+        scheme.open_ledger(self._run_dir / LEDGER, self._job.name, run_id, version, earlier)
         engine = build_engine(
             spec,
             run_id,
@@ -256,6 +258,8 @@ class RunOpener:
             self._log_start(event_log, engine)
         else:
             self._log_resume(event_log, engine, past, resumed)
+        if accounting := scheme.describe_accounting():
+            event_log.append(accounting)
         # A checkpoint has a fingerprint of the log up to that point, which must still match.
         if resumed is not None and not event_log.begins_with(*resumed.state["events"]):
             event_log.append(EventsDamaged())
@@ -279,6 +283,15 @@ class RunOpener:
             return None
         path = self._options.job.parent / task.initial_weights
         return open_initial(path, self._run_dir / SPOOL, task.initial_weights_sha256)
+
+    def _find_lineage(self, past: RunState, initial: Upload | None) -> Lineage:
+        """Return the private runs before this one. A resumed run does not read its start file."""
+        if initial is not None:
+            return Lineage.of_start_file(initial.checked.layout.lineage)
+        if past.accounting is not None:
+            return past.accounting.earlier
+        # If there was a start file, the log has lost what it has cost.
+        return Lineage.empty(complete=self._job.spec.task.initial_weights is None)
 
     def _start_trackers(self, trackers: Trackers, event_log: EventLog, run_id: str) -> None:
         event_log.on_round = trackers.log_round

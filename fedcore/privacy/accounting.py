@@ -38,6 +38,8 @@ _MIN_LOSS_FOR_COARSE_GRID = 0.005
 _MAX_STEPS = 10**6
 """Maximum number of steps in a plan. It bounds what a coordinator can make the accountant
 compute."""
+_RENYI_ORDERS = (2, 3, 4, 8, 16)
+"""Small ones suit a large epsilon, and whole ones have a closed form."""
 _TOLERANCE = 1.002
 """Tolerance of `calibrate_noise`: how much more noise than necessary it may return."""
 
@@ -101,6 +103,35 @@ def _compose(step_counts: tuple[tuple[tuple[float, float], int], ...], delta: fl
     return float(total_loss.get_epsilon_for_delta(delta))
 
 
+def compute_renyi_epsilon(history: Iterable[GaussianSteps], delta: float) -> float:
+    """Return a looser bound than `compute_epsilon`, at a cost that does not grow with epsilon.
+
+    It uses Renyi differential privacy: Mironov, Talwar and Zhang 2019, arXiv:1908.10530.
+
+    Raises
+    ------
+    AccountingError
+        The accountant is not installed.
+    """
+    try:
+        from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent
+        from dp_accounting.rdp import RdpAccountant
+    except ImportError as error:
+        raise _missing_accountant() from error
+
+    step_counts: Counter[tuple[float, float]] = Counter()
+    for entry in history:
+        step_counts[entry.sampling_rate, entry.noise_multiplier] += entry.steps
+    accountant = RdpAccountant(_RENYI_ORDERS)
+    for (rate, noise), steps in step_counts.items():
+        accountant.compose(PoissonSampledDpEvent(rate, GaussianDpEvent(noise)), steps)
+    return float(accountant.get_epsilon(delta))
+
+
+def _missing_accountant() -> AccountingError:
+    return AccountingError(f"differential privacy needs dp-accounting; {install_hint('privacy')}")
+
+
 @lru_cache(maxsize=1024)
 def calibrate_noise(
     sampling_rate: float,
@@ -158,9 +189,7 @@ def _loss_of_one_step(sampling_rate: float, noise_multiplier: float, grid: float
         from dp_accounting.pld.privacy_loss_distribution import PrivacyLossDistribution
         from dp_accounting.pld.privacy_loss_mechanism import AdjacencyType, GaussianPrivacyLoss
     except ImportError as error:
-        raise AccountingError(
-            f"differential privacy needs dp-accounting; {install_hint('privacy')}"
-        ) from error
+        raise _missing_accountant() from error
 
     def distribution(adjacency: Any) -> Any:
         # 1. Find the grid points that cover the possible privacy losses.

@@ -24,6 +24,7 @@ from pydantic import (
 
 from fedcore.protocol.caveats import Caveat, CaveatKind
 from fedcore.protocol.interval_types import Uncertainty  # noqa: TC001 - as above
+from fedcore.protocol.lineage import Lineage  # noqa: TC001 - as above
 from fedcore.protocol.progress_response import RoundOutlook, WorkerProgress
 from fedcore.protocol.reasons import (  # noqa: TC001 - as above
     FullWork,
@@ -308,6 +309,8 @@ class SumMade(Event):
     """The number of its values."""
     workers: list[str]
     """The workers or sites whose data is in it."""
+    inherited: bool = False
+    """Whether it comes from the start file."""
 
 
 class ResultsPromised(Event):
@@ -538,6 +541,7 @@ class RoundClosed(Event):
             "clients_rejected",
             "clients_spent",
             "epsilon",
+            "job_epsilon",
             "noise_multiplier",
             "train_metrics",
             "workers_with_state",
@@ -566,7 +570,10 @@ class RoundClosed(Event):
     train_metrics: Mapping[str, float] | None = None
     """Means of their other training metrics, if there are any."""
     epsilon: float | None = None
-    """Maximum privacy budget spent by any worker so far, in a job that has a budget."""
+    """Maximum privacy budget spent by any worker so far, in a job that has a budget. With
+    client-level privacy, it includes the runs that have trained the start file."""
+    job_epsilon: float | None = None
+    """If it includes such runs: the epsilon of this job alone."""
     noise_multiplier: float | None = None
     """In such a job, the smallest so far. Sites do not report theirs."""
     clients: int | None = None
@@ -757,6 +764,25 @@ class CheckpointWritten(Event):
     """XXH3 checksum of the model file, 128 bits in hex."""
 
 
+class PrivacyAccounted(Event):
+    """A coordinator has started in a job with client-level privacy, or with any privacy and a start
+    file.
+    """
+
+    omitted_if_none = frozenset({"sampling_rate", "noise_multiplier"})
+
+    event: Literal["privacy_accounted"] = "privacy_accounted"
+    earlier: Lineage
+    """The runs before this one that epsilon includes: the number of these ``runs``, the rounds that
+    they have ``spent``, and whether that is the ``complete`` training of the start file."""
+    sampling_rate: float | None = None
+    """With client-level privacy: the probability that a client is in a round."""
+    noise_multiplier: float | None = None
+    """With it: the noise of each round."""
+    repeated_rounds: int = 0
+    """With it: rounds that were charged, and then lost in a crash or a rollback."""
+
+
 class EpsilonClaimed(Event):
     """A script that trains with Opacus reported a higher epsilon. FedCore cannot verify it."""
 
@@ -894,6 +920,7 @@ LogEvent: TypeAlias = (
     | SiteEvaluated
     | BaselineMissing
     | CheckpointWritten
+    | PrivacyAccounted
     | EpsilonClaimed
     | EvaluationFailed
     | FinishFailed

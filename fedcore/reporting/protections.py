@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from fedcore._util.text import count
+
 if TYPE_CHECKING:
+    from fedcore.runs.summary import RunSummary
     from fedcore.spec import Spec
 
 _NOT_FOR_EVALUATORS = "not for the metrics of evaluators"
@@ -22,12 +25,12 @@ def describe_masking(spec: Spec) -> str:
     return "; ".join(parts)
 
 
-def describe_noise(spec: Spec, epsilon: float | None) -> str:
-    """Give the budget of differential privacy, of which ``epsilon`` is spent, and its limits."""
+def describe_noise(spec: Spec, summary: RunSummary | None) -> str:
+    """Give the budget of differential privacy, what a run has spent of it, and its limits."""
     privacy = spec.privacy
     if privacy is None:
         return "no"
-    spent = "" if epsilon is None else f" ({epsilon:.3g} spent)"
+    spent = "" if summary is None else _describe_spending(summary)
     parts = [f"per {privacy.unit}, epsilon {privacy.epsilon:g}{spent}, delta {privacy.delta:g}"]
     if spec.client_privacy:
         parts.append("added by the coordinator, which has to be trusted")
@@ -35,4 +38,15 @@ def describe_noise(spec: Spec, epsilon: float | None) -> str:
         parts.append("not for metrics")
     elif spec.workers.evaluators:
         parts.append(_NOT_FOR_EVALUATORS)
+    if summary is not None and summary.epsilon_incomplete:
+        parts.append("not for all the training of the start file")
     return "; ".join(parts)
+
+
+def _describe_spending(summary: RunSummary) -> str:
+    if summary.epsilon is None:
+        return ""
+    if summary.job_epsilon is None:
+        return f" ({summary.epsilon:.3g} spent)"
+    earlier = count(summary.earlier_runs, "earlier run")
+    return f" ({summary.job_epsilon:.3g} spent, and {summary.epsilon:.3g} together with {earlier})"

@@ -164,7 +164,7 @@ def write_report(
     history = read_history(run_dir)
     pictures = draw(history)
     results = [result or results_section(result_files(run_dir))]
-    privacy = [*disclosure, *_describe_protections(run_dir, summary.epsilon)]
+    privacy = [*disclosure, *_describe_protections(run_dir, summary)]
     page = report_page(summary, history, pictures, job=job, results=results, privacy=privacy)
     html = render(page)
     _write_plots(run_dir / PLOTS, pictures)
@@ -196,7 +196,7 @@ def read_spec(run_dir: Path) -> Spec | None:
         return None
 
 
-def _describe_protections(run_dir: Path, epsilon: float | None) -> list[str]:
+def _describe_protections(run_dir: Path, summary: RunSummary) -> list[str]:
     from fedcore.reporting.protections import describe_masking, describe_noise
 
     spec = read_spec(run_dir)
@@ -204,7 +204,7 @@ def _describe_protections(run_dir: Path, epsilon: float | None) -> list[str]:
         return []
     masking = describe_masking(spec)
     return [
-        f"Secure aggregation: {masking}. Differential privacy: {describe_noise(spec, epsilon)}."
+        f"Secure aggregation: {masking}. Differential privacy: {describe_noise(spec, summary)}."
     ]
 
 

@@ -48,11 +48,13 @@ def list_caveats(
     """Return the caveats of `describe_caveats` as pairs of kind and sentence, the gravest first."""
     return [
         *_of_kind("degradation", _about_degradation(summary)),
+        *_of_kind("epsilon", _about_epsilon(summary)),
         *_of_kind("final_evaluation", describe_final_evaluation(summary)),
         *_of_kind("absences", describe_absences(summary)),
         *_of_kind("unfinished", _about_unfinished_workers(summary)),
         *describe_worker_caveats(summary.caveats),
         *_of_kind("claimed_epsilon", _about_claimed_epsilons(summary)),
+        *_of_kind("inherited_sums", _about_inherited_sums(summary)),
         *_of_kind(SITES, _about_sites(summary)),
         *_of_kind("missing_metrics", _about_missing_metrics(summary, omitted_metrics)),
         *_of_kind("inexact_metrics", _about_inexact_metrics(summary)),
@@ -147,6 +149,32 @@ def _about_unfinished_workers(summary: RunSummary) -> Iterator[str]:
     if summary.workers_unfinished:
         labels = [f"{name} ({reason})" for name, reason in summary.workers_unfinished.items()]
         yield f"{first_names(labels, _MAX_NAMES)} could not finish with the final model"
+
+
+def _about_epsilon(summary: RunSummary) -> Iterator[str]:
+    if summary.job_epsilon is not None:
+        earlier = count(summary.earlier_runs, "earlier run")
+        sentence = (
+            f"epsilon is {summary.epsilon:.2f} together with {earlier}, and "
+            f"{summary.job_epsilon:.2f} for this job alone"
+        )
+        if summary.epsilon_incomplete:
+            sentence += "; neither covers the training before that, whose cost is unknown"
+        yield sentence
+    elif summary.epsilon_incomplete:
+        yield (
+            "epsilon covers only this job; if its start file was trained on the same data, the "
+            "model may reveal more"
+        )
+
+
+def _about_inherited_sums(summary: RunSummary) -> Iterator[str]:
+    if summary.sums_inherited:
+        names = printable(first_names(summary.sums_inherited, _MAX_NAMES))
+        yield (
+            f"sums come from the start file, and not from this job's data: {names}; to renew a "
+            "sum, give it another name"
+        )
 
 
 def _about_claimed_epsilons(summary: RunSummary) -> Iterator[str]:

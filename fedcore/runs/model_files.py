@@ -1,4 +1,8 @@
-"""Publish checkpoints as model.safetensors and best.safetensors."""
+"""Publish checkpoints as model.safetensors and best.safetensors.
+
+With client-level privacy, both get a header that says what the whole run has spent, together with
+the runs before it. The best model is charged for later rounds too, since workers have seen those.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +14,16 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.checksums import checksum_file, load_checked
 from fedcore._util.files.sync import copy_atomically, link_or_copy, write_atomically
+from fedcore.aggregation.tensors.errors import InvalidHeaderError
 from fedcore.aggregation.tensors.request import REQUEST, model_file
+from fedcore.aggregation.tensors.safetensors_header import (
+    LINEAGE_KEY,
+    PREFIX_BYTES,
+    Layout,
+    header_size,
+)
 from fedcore.aggregation.tensors.weights_file import WeightsFile
+from fedcore.protocol.events import PrivacyAccounted
 from fedcore.protocol.run_files import (
     BEST_MODEL,
     EVENTS,
@@ -31,6 +43,7 @@ if TYPE_CHECKING:
 
 _HEADER_LENGTH_BYTES = 8
 """A safetensors file starts with the length of its header."""
+_PIECE_BYTES = 2**20
 
 
 def publish_newest_version(run_dir: Path) -> None:
@@ -88,7 +101,7 @@ def _publishing(run_dir: Path) -> Iterator[None]:
 def _publish_newest(run_dir: Path) -> None:
     checkpoint = _find_newest(run_dir)
     if checkpoint is not None and not _is_damaged(checkpoint):
-        _publish(checkpoint, run_dir / MODEL)
+        _publish(checkpoint, run_dir / MODEL, _describe_lineage(run_dir))
 
 
 def _publish_best(run_dir: Path, summary: RunSummary) -> None:
@@ -96,7 +109,7 @@ def _publish_best(run_dir: Path, summary: RunSummary) -> None:
     if checkpoint is None:
         (run_dir / BEST_MODEL).unlink(missing_ok=True)
     else:
-        _publish(checkpoint, run_dir / BEST_MODEL)
+        _publish(checkpoint, run_dir / BEST_MODEL, _describe_lineage(run_dir))
 
 
 def _find_newest(run_dir: Path) -> Path | None:
@@ -108,6 +121,23 @@ def _find_newest(run_dir: Path) -> Path | None:
 def _find_best(run_dir: Path, summary: RunSummary) -> Path | None:
     checkpoints = (run_dir / name for name in best_checkpoint_paths(summary))
     return next((checkpoint for checkpoint in checkpoints if checkpoint.is_file()), None)
+
+
+def _describe_lineage(run_dir: Path) -> str:
+    """Return the record of a run's client-level privacy so far, or "" if there is none."""
+    events = list(read_events(run_dir / EVENTS, PrivacyAccounted))
+    newest = _find_newest(run_dir)
+    if not events or newest is None:
+        return ""
+    start = events[-1]
+    if start.sampling_rate is None or start.noise_multiplier is None:
+        return ""
+    try:
+        rounds = read_checkpoint_state(newest)["version"] + start.repeated_rounds
+        lineage = start.earlier.with_run(start.sampling_rate, start.noise_multiplier, rounds)
+    except ValueError:
+        return ""  # a later job then says that the cost of this model is unknown
+    return lineage.model_dump_json()
 
 
 def check_published(model: Path, summary: RunSummary) -> None:
@@ -125,6 +155,7 @@ def check_published(model: Path, summary: RunSummary) -> None:
         is_same = model.read_bytes() == _without_request(checkpoint).body
     else:
         is_same = checksum_file(model) == checksum_file(checkpoint)
+        is_same = is_same or _has_lineage(model, checkpoint, _describe_lineage(run_dir))
     if not is_same:
         raise ValueError(
             f"{model} is damaged, edited or from another run, or else its checkpoint {checkpoint} "
@@ -165,17 +196,43 @@ def _is_damaged(checkpoint: Path) -> bool:
         return True
 
 
-def _publish(checkpoint: Path, target: Path) -> None:
-    """Make a model available under another name, without a strategy's request."""
+def _publish(checkpoint: Path, target: Path, lineage: str) -> None:
+    """Make a model available under another name, with its lineage and without a request."""
     if _has_request(checkpoint):
         write_atomically(target, _without_request(checkpoint).body)
         return
+    if lineage:
+        # On a full disk, a model without its lineage is better than none.
+        with suppress(OSError, InvalidHeaderError):
+            if not _has_lineage(target, checkpoint, lineage):
+                write_atomically(target, _read_with_lineage(checkpoint, lineage))
+            return
     if target.exists() and filecmp.cmp(checkpoint, target, shallow=False):
         return
     try:
         copy_atomically(checkpoint, target)  # so that a change to one cannot damage the other
     except OSError:  # a link also fits on a full disk
         link_or_copy(checkpoint, target)
+
+
+def _has_lineage(model: Path, checkpoint: Path, lineage: str) -> bool:
+    """Return whether a file is a checkpoint's model with this lineage."""
+    try:
+        with model.open("rb") as file:
+            pieces = _read_with_lineage(checkpoint, lineage)
+            return all(file.read(len(piece)) == piece for piece in pieces) and not file.read(1)
+    except (FileNotFoundError, InvalidHeaderError):
+        return False
+
+
+def _read_with_lineage(checkpoint: Path, lineage: str) -> Iterator[bytes]:
+    """Yield a checkpoint in pieces, with the lineage in its header."""
+    with checkpoint.open("rb") as file:
+        prefix = file.read(PREFIX_BYTES)
+        header = prefix + file.read(header_size(prefix) - PREFIX_BYTES)
+        yield Layout.from_header(header).encode({LINEAGE_KEY: lineage})
+        while piece := file.read(_PIECE_BYTES):
+            yield piece
 
 
 def _without_request(checkpoint: Path) -> WeightsFile:

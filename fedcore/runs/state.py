@@ -24,6 +24,7 @@ from fedcore.protocol.events import (
     FinishFailed,
     ModelDelivered,
     PrecisionLost,
+    PrivacyAccounted,
     QuorumLost,
     QuorumRegained,
     ResultsDelivered,
@@ -130,7 +131,9 @@ class RunState:
     which model selection forgets."""
     evaluated: VersionEvaluated | None = None
     """The latest of those."""
+    accounting: PrivacyAccounted | None = None
     epsilon: float | None = None
+    job_epsilon: float | None = None
     noise_multiplier: float | None = None
     claimed_epsilons: dict[str, float] = field(default_factory=dict)
     """The largest epsilon that each worker's script has claimed, by `display_name`. No rollback
@@ -163,6 +166,7 @@ class RunState:
     """The latest note of each site."""
     sums: dict[str, list[str]] = field(default_factory=dict)
     """The workers or sites whose data is in each sum across sites."""
+    inherited_sums: set[str] = field(default_factory=set)
     site_versions: dict[str, dict[str, str]] = field(default_factory=dict)
     """The latest versions of FedCore and of the data at each site."""
     workers_with_state: int = 0
@@ -327,6 +331,8 @@ class RunState:
             case CodeChanged():
                 self.code = event.code
                 self.first_round_of_code = event.round
+            case PrivacyAccounted():
+                self.accounting = event
             case SpecChanged():
                 self.size = event
             case RolledBack():
@@ -353,6 +359,8 @@ class RunState:
                 self._deliver_model(event)
             case SumMade():
                 self.sums[event.name] = event.workers
+                if event.inherited:
+                    self.inherited_sums.add(event.name)
 
     def _feed_sites(self, event: Event) -> None:
         match event:
@@ -495,6 +503,7 @@ class RunState:
         self.uncompressed.update(event.uncompressed or ())
         self.outweighed.update(event.outweighed or ())
         self.epsilon = event.epsilon
+        self.job_epsilon = event.job_epsilon
         self.noise_multiplier = event.noise_multiplier
         self.workers_with_state = event.workers_with_state or 0
         # The count of an aborted masked round includes members that have only finished training.

@@ -170,6 +170,13 @@ class RunSummary(_SummaryModel):
 
     evaluators: int = 0
     epsilon: float | None = None
+    """Includes the `earlier_runs`."""
+    job_epsilon: float | None = None
+    """If there are any: the epsilon of this job alone."""
+    earlier_runs: int = 0
+    """The runs with client-level privacy that have trained the start file."""
+    epsilon_incomplete: bool = False
+    """Whether the start file has had training that `epsilon` does not cover."""
     noise_multiplier: float | None = None
     """With differential privacy, the smallest that was reported."""
     claimed_epsilons: dict[str, float] = {}
@@ -196,6 +203,8 @@ class RunSummary(_SummaryModel):
     in place of the keys from which it has made them."""
     sums: dict[str, list[str]] = {}
     """The workers or sites whose data is in each sum across sites."""
+    sums_inherited: list[str] = []
+    """Those with which the job has trained, although they come from its start file."""
 
     sites: list[str] = []
     validation_sites: list[str] = []
@@ -269,6 +278,7 @@ def summarize(
         summary.run_id = state.started.run_id
     _add_end(summary, state.finished or end or _INTERRUPTED)
     _add_progress(summary, state)
+    _add_inheritance(summary, state)
     if state.evaluated is not None:
         _add_metrics(summary, state, state.evaluated)
         _add_metric_sources(summary, state.evaluated)
@@ -286,8 +296,9 @@ def summarize(
 
 
 def summarize_workers(state: RunState) -> RunSummary:
-    """Return the part of a summary that says who has taken part so far."""
+    """Return the part of a summary that says whose data is in the model so far."""
     summary = RunSummary(rounds_completed=len(state.with_quorum))
+    _add_inheritance(summary, state)
     _add_workers(summary, state)
     _add_participation(summary, state)
     return summary
@@ -318,13 +329,30 @@ def _add_progress(summary: RunSummary, state: RunState) -> None:
         summary.slow_transfer_percent = state.slow_transfer_percent
     if state.uncompressed:
         summary.uncompressed = sorted(state.uncompressed)
-    if state.epsilon is not None:
-        summary.epsilon = state.epsilon
     if state.noise_multiplier is not None:
         summary.noise_multiplier = state.noise_multiplier
     # Events after the end only record deliveries to sites, which do not prolong the run.
     until = state.finished or state.last
     summary.duration_s = 0.0 if until is None else round(state.seconds_until(until), 3)
+
+
+def _add_inheritance(summary: RunSummary, state: RunState) -> None:
+    """Add what may depend on the start file: epsilon, and the sums."""
+    # A job that only evaluates a model needs that model's sums.
+    if state.inherited_sums and state.declared_trainers:
+        summary.sums_inherited = sorted(state.inherited_sums)
+    if state.epsilon is None:
+        return
+    summary.epsilon = state.epsilon
+    if state.job_epsilon is not None:
+        summary.job_epsilon = state.job_epsilon
+    if state.accounting is None:
+        return
+    earlier = state.accounting.earlier
+    if earlier.runs:
+        summary.earlier_runs = earlier.runs
+    if not earlier.complete:
+        summary.epsilon_incomplete = True
 
 
 def _add_metrics(summary: RunSummary, state: RunState, last: VersionEvaluated) -> None:

@@ -93,21 +93,31 @@ class SumsAcrossSites(Feature):
         if hello.totals and self.state.stage is Stage.STARTING:
             with suppress(ValueError):  # its own check of the first model will stop that worker
                 for total in parse_totals(hello.totals).values():
-                    if total.layout.name not in self._totals and self._has_room(total.layout):
+                    name = total.layout.name
+                    if name in self._inherited:
+                        self._record(self._totals[name])
+                    elif name not in self._totals and self._has_room(total.layout):
                         self._store(total)
         return welcome
 
     def save(self) -> dict[str, Any]:
         """Save the totals, which then also go into the header of the global model."""
-        return {TOTALS: dump_totals(self._totals.values())} if self._totals else {}
+        # A job renews a sum by giving it another name. The old ones must not pile up over a long
+        # chain of jobs, so a job with sums of its own passes on only those that it uses.
+        has_own_sums = bool(self._totals.keys() - self._inherited)
+        totals = self._list_used() if has_own_sums else self._totals.values()
+        return {TOTALS: dump_totals(totals)} if totals else {}
 
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Restore the totals."""
         self._totals = parse_totals(saved.get(TOTALS))
         self._has_recorded = set(self._totals)
 
+    def _list_used(self) -> list[Total]:
+        return [total for name, total in self._totals.items() if name in self._has_recorded]
+
     def _has_room(self, layout: SumLayout) -> bool:
-        sizes = [layout.size, *(total.layout.size for total in self._totals.values())]
+        sizes = [layout.size, *(total.layout.size for total in self._list_used())]
         return len(sizes) <= MAX_SUMS and sum(sizes) <= MAX_VALUES
 
     def _store(self, total: Total) -> None:
@@ -124,9 +134,12 @@ class SumsAcrossSites(Feature):
         name = total.layout.name
         if name not in self._has_recorded:
             self._has_recorded.add(name)
-            origin = " (start file)" if name in self._inherited else ""
+            is_inherited = name in self._inherited
+            origin = " (start file)" if is_inherited else ""
             workers = [worker + origin for worker in total.workers]
-            self.state.record(SumMade(name=name, size=total.layout.size, workers=workers))
+            self.state.record(
+                SumMade(name=name, size=total.layout.size, workers=workers, inherited=is_inherited)
+            )
 
     # -- a request ---------------------------------------------------------------------------------
 

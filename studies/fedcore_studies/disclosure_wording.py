@@ -8,6 +8,7 @@ from fedcore.reporting.protections import describe_masking, describe_noise
 from fedcore_studies.disclosure_level import job_disclosure
 
 if TYPE_CHECKING:
+    from fedcore.runs.summary import RunSummary
     from fedcore.spec import Spec
 
 
@@ -22,7 +23,7 @@ def describe_disclosure(spec: Spec) -> list[str]:
     return sentences
 
 
-def list_protections(spec: Spec, epsilon: float | None) -> dict[str, str]:
+def list_protections(spec: Spec, summary: RunSummary | None) -> dict[str, str]:
     """Return what protected a run's data, given the privacy budget that it has spent.
 
     Raises like `job_disclosure`.
@@ -31,6 +32,6 @@ def list_protections(spec: Spec, epsilon: float | None) -> dict[str, str]:
     origin = "built-in analysis" if disclosure.is_built_in else "declared by the author"
     return {
         "secure aggregation": describe_masking(spec),
-        "differential privacy": describe_noise(spec, epsilon),
+        "differential privacy": describe_noise(spec, summary),
         "disclosure level": f"{disclosure.level} ({origin})",
     }

@@ -67,9 +67,9 @@ def fedjob(cluster, operator, store, tmp_path_factory):
             "round-volume": (IN_ROUND, {}),
             "import-bucket": (AT_IMPORT, in_bucket(f"{namespace}/import", store)),
             "round-bucket": (IN_ROUND, in_bucket(f"{namespace}/round", store)),
-            "script": ({"train.py": SCRIPT}, {"task": {"script": "train.py"}}),
+            "script": ({"train.py": SCRIPT}, {"task": {"script": {"path": "train.py"}}}),
             "masked": (IN_ROUND, MASKED | {"workers": ONCE | {"replicas": 3}}),
-            "private": (AT_IMPORT, {"privacy": {"unit": "client", "epsilon": 8}}),
+            "private": (AT_IMPORT, {"privacy": {"epsilon": 8}}),
             "unmet": (IN_ROUND | {"requirements.txt": "numpy<1\n"}, {}),
         }
         for name, (files, spec) in projects.items():

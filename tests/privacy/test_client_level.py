@@ -209,7 +209,7 @@ def test_a_repeated_round_is_charged_again_and_more_rounds_do_not_raise_the_budg
         [1, 1, 2],
         1,
     )
-    assert 0.495 < curator.epsilon == compute_epsilon(charges, 1e-5) <= 0.5
+    assert 0.495 < curator.spent.job == compute_epsilon(charges, 1e-5) <= 0.5
     with pytest.raises(AccountingError, match="not covered"):
         spend(curator, 3)
 
@@ -335,7 +335,7 @@ def test_epsilon_is_that_of_dp_accounting_for_the_sampling_rate_across_restarts(
         curator.authorize(version + 1, 20)
         noise = dp_accounting.GaussianDpEvent(curator.charge()[0])
         accountant.compose(dp_accounting.PoissonSampledDpEvent(0.2, noise))
-        assert curator.epsilon == pytest.approx(accountant.get_epsilon(1e-5), abs=1e-3)
+        assert curator.spent.job == pytest.approx(accountant.get_epsilon(1e-5), abs=1e-3)
 
 
 @pytest.mark.parametrize("options", [{}, {"simulation.clients": 9}], ids=["workers", "simulated"])

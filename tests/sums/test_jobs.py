@@ -14,6 +14,8 @@ from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.privacy.secure_aggregation.member import Member
 from fedcore.privacy.secure_aggregation.metrics import hide_integer
 from fedcore.protocol.sums import add_packed, pack_values, parse_totals
+from fedcore.runs.caveats import list_caveats
+from fedcore.runs.summary import RunSummary
 from fedcore.sums import feature
 from fedcore.sums.feature import SumsAcrossSites
 from fedcore.tasks.errors import TaskRefusedError
@@ -293,3 +295,35 @@ def test_a_site_that_is_revoked_between_two_sums_fails_the_job(run, monkeypatch,
 def test_a_masked_array_is_refused(run):
     values = np.ma.masked_equal([1, 999], 999)
     assert "filled(0)" in run(lambda _: fedcore.sum_across_sites("x", values)).message
+
+
+def describe_inherited(record):
+    caveats = list_caveats(RunSummary.from_json(record.summary))
+    return dict(caveats).get("inherited_sums", "")
+
+
+def test_a_job_that_trains_names_the_sums_of_its_start_file(run):
+    first = run(make_two_sums)
+    assert not describe_inherited(first)
+    assert "classes, second" in describe_inherited(run(make_two_sums, start_file=first.file))
+    assert not describe_inherited(run(lambda _: None, start_file=first.file))
+    role = {"workers.evaluators": 3, "rounds": None, "quorum.percent": None}
+    assert not describe_inherited(run(make_two_sums, start_file=first.file, **role))
+
+
+def test_a_sum_can_be_renewed_week_after_week(run, monkeypatch):
+    monkeypatch.setattr(feature, "MAX_SUMS", 2)
+    start_file = None
+    for week in range(1, 5):
+
+        def prepare(_context, week=week):
+            names = (f"classes-{week}", "scaler")
+            return [fedcore.sum_across_sites(name, week) for name in names]
+
+        record = run(prepare, start_file=start_file)
+        assert record.results[0] == [[3 * week, 3]]
+        assert "classes" not in describe_inherited(record)
+        start_file = record.file
+    assert "scaler" in describe_inherited(record)
+    totals = parse_totals(WeightsFile(bytearray(start_file.read_bytes())).layout.totals)
+    assert totals.keys() == {"classes-4", "scaler"}

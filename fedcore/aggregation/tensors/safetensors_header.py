@@ -61,6 +61,7 @@ DTYPE_BITS.update(F6_E2M3=6, F6_E3M2=6, F4=4)
 _MEMBERS = {"dtype", "shape", "data_offsets"}
 _METADATA = "__metadata__"
 _TOTALS_KEY = "fedcore.totals"
+LINEAGE_KEY = "fedcore.privacy"
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +105,9 @@ class Layout:
         so for replies that a strategy concatenates. It is not stored in the header.
     totals : str
         The sums across sites that the model was trained with (`fedcore.protocol.sums.dump_totals`).
+    lineage : str
+        What the model has cost in privacy (`fedcore.protocol.lineage`). That is true only of these
+        very weights, so neither `replaced` nor `encode` passes it on.
     """
 
     tensors: tuple[Tensor, ...]
@@ -113,6 +117,7 @@ class Layout:
     names: tuple[str, ...] = ()
     any_length: bool = field(default=False, compare=False)
     totals: str = field(default="", compare=False, repr=False)
+    lineage: str = field(default="", compare=False, repr=False)
 
     @classmethod
     def from_header(cls, header: bytes | bytearray | memoryview) -> Layout:
@@ -161,6 +166,7 @@ class Layout:
             roles=roles,
             names=tuple(entries),
             totals=(metadata or {}).get(_TOTALS_KEY, ""),
+            lineage=(metadata or {}).get(LINEAGE_KEY, ""),
         )
 
     def replaced(self, tensors: Iterable[Tensor], names: Iterable[str] | None = None) -> Layout:

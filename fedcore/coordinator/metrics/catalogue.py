@@ -229,7 +229,7 @@ TRAIN_LOSS = gauge(
 )
 EPSILON_SPENT = gauge(
     "fedcore_privacy_spent_epsilon",
-    "Maximum privacy budget spent by any worker; only with spec.privacy",
+    "Maximum privacy budget spent by any worker in this job alone; only with spec.privacy",
 )
 EPSILON_BUDGET = gauge(
     "fedcore_privacy_budget_epsilon", "Privacy budget of each worker; only with spec.privacy"

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from fedcore.aggregation.tensors.safetensors_header import Layout
     from fedcore.engine.state import SharedState
     from fedcore.privacy.secure_aggregation.exchange import HeldSum
+    from fedcore.protocol.events import PrivacyAccounted
+    from fedcore.protocol.lineage import Lineage
 
 
 class NoisyScheme(Scheme):
@@ -33,12 +35,18 @@ class NoisyScheme(Scheme):
     curator: Curator
     """Set by `open_ledger`."""
 
-    def open_ledger(self, path: Path, job: str, run_id: str, version: int) -> None:
+    def open_ledger(
+        self, path: Path, job: str, run_id: str, version: int, earlier: Lineage | None = None
+    ) -> None:
         """Read the ledger, and calibrate the noise."""
         try:
-            self.curator = Curator(self.spec, path, job, run_id, version)
+            self.curator = Curator(self.spec, path, job, run_id, version, earlier)
         except AccountingError as error:
             raise StartupError(f"spec.privacy: {error}") from None
+
+    def describe_accounting(self) -> PrivacyAccounted:
+        """Return the event with the noise, and the lineage that `open_ledger` has got."""
+        return self.curator.describe_start()
 
     def create_protocol(
         self, state: SharedState, held: HeldSum | None, rollbacks: int

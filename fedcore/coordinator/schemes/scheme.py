@@ -12,6 +12,8 @@ from fedcore.aggregation.codecs.partial_sums import PartialSumCodec
 from fedcore.aggregation.codecs.quantization import Quantization
 from fedcore.aggregation.tensors.errors import InvalidResultError
 from fedcore.engine.scheme_traits import SchemeTraits
+from fedcore.protocol.events import PrivacyAccounted
+from fedcore.protocol.lineage import Lineage
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -61,11 +63,21 @@ class Scheme(ABC):
         """Return where the sum of an open round survives a restart; None if it does not."""
         return None
 
-    def open_ledger(self, path: Path, job: str, run_id: str, version: int) -> None:  # noqa: B027 - optional
+    def open_ledger(  # noqa: B027 - optional
+        self, path: Path, job: str, run_id: str, version: int, earlier: Lineage | None = None
+    ) -> None:
         """Read what a run with this many rounds has spent, if the coordinator keeps a budget.
 
-        Raises `StartupError` if the ledger cannot be used.
+        ``earlier`` has the runs that have trained the start file. Raises `StartupError` if the
+        ledger cannot be used.
         """
+
+    def describe_accounting(self) -> PrivacyAccounted | None:
+        """Return the event that says what the job's epsilon covers, if there is any doubt."""
+        if self.spec.privacy is None or self.spec.task.initial_weights is None:
+            return None
+        # Each worker accounts for its own records, and knows nothing of the start file.
+        return PrivacyAccounted(earlier=Lineage.empty(complete=False))
 
     # -- the rounds --------------------------------------------------------------------------------
 

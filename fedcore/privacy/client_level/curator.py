@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -19,12 +19,15 @@ from fedcore.aggregation.tensors.errors import InvalidResultError
 from fedcore.aggregation.tensors.update import CHUNK_VALUES, is_trained
 from fedcore.privacy.accounting import GaussianSteps, calibrate_noise, compute_epsilon
 from fedcore.privacy.client_level.clipped_sum import ClippedSum
+from fedcore.privacy.client_level.lineage import compute_total_epsilon
 from fedcore.privacy.ledger import Charge, open_ledger
 from fedcore.privacy.noise import add_noise, secure_bytes
 from fedcore.protocol.errors import AccountingError
+from fedcore.protocol.events import PrivacyAccounted
+from fedcore.protocol.lineage import Lineage
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
     from pathlib import Path
 
     from numpy.typing import NDArray
@@ -44,6 +47,15 @@ def expected_clients(spec: Spec) -> int:
     return spec.workers.trainers if spec.simulation is None else spec.simulation.sample_size
 
 
+class Epsilons(NamedTuple):
+    """What is spent at some point of a run."""
+
+    job: float
+    """By this run. The job's budget limits it."""
+    total: float
+    """Together with the runs that have trained its start file."""
+
+
 class Curator:
     """Holds the sampling secret and the ledger of a run.
 
@@ -61,10 +73,12 @@ class Curator:
         For the ledger.
     version : int
         Number of rounds that the run has completed.
+    earlier : Lineage, optional
+        The runs that have trained the start file.
 
     Attributes
     ----------
-    epsilon, next_epsilon : float
+    spent, next_spent : Epsilons
         The budget that is spent, and what will be spent after one more round.
 
     Raises
@@ -74,10 +88,19 @@ class Curator:
         not installed.
     """
 
-    def __init__(self, spec: Spec, ledger: Path, job: str, run_id: str, version: int) -> None:
+    def __init__(
+        self,
+        spec: Spec,
+        ledger: Path,
+        job: str,
+        run_id: str,
+        version: int,
+        earlier: Lineage | None = None,
+    ) -> None:
         """Read the run's ledger, choose the noise multiplier, and compute what is spent."""
         assert spec.client_privacy is not None
         self.privacy = spec.client_privacy
+        self.earlier = earlier or Lineage.empty(complete=True)
         self._path = ledger
         self._job = job
         self._run_id = run_id
@@ -100,6 +123,8 @@ class Curator:
                 f"{count(version, 'round')}; restore the file"
             )
 
+        self._repeated_rounds = len(charges) - version
+
         rate = self._expected / self._clients
         # A run that has been charged before keeps the noise multiplier of its first round.
         if charges:
@@ -112,7 +137,7 @@ class Curator:
             "aggregating_private",
             ledger=str(ledger),
             noise_multiplier=round(noise, 4),
-            spent=round(self.epsilon, 4),
+            spent=round(self.spent.job, 4),
         )
 
     @property
@@ -123,7 +148,16 @@ class Curator:
     @property
     def has_budget(self) -> bool:
         """Whether one more round stays within the budget."""
-        return self.next_epsilon <= self.privacy.epsilon
+        return self.next_spent.job <= self.privacy.epsilon
+
+    def describe_start(self) -> PrivacyAccounted:
+        """Return the event from which the cost of any model of this process can be computed."""
+        return PrivacyAccounted(
+            earlier=self.earlier,
+            sampling_rate=self._step.sampling_rate,
+            noise_multiplier=self.noise_multiplier,
+            repeated_rounds=self._repeated_rounds,
+        )
 
     def sample(self, round_number: int) -> list[int]:
         """Return the clients of a round in ascending order.
@@ -168,8 +202,15 @@ class Curator:
         return self._step.noise_multiplier, divisor
 
     def _update_epsilons(self, charges: list[Charge]) -> None:
-        self.epsilon = compute_epsilon(charges, self.privacy.delta)
-        self.next_epsilon = compute_epsilon([*charges, self._step], self.privacy.delta)
+        self.spent = self._compute_epsilons(charges)
+        self.next_spent = self._compute_epsilons([*charges, self._step])
+
+    def _compute_epsilons(self, steps: Sequence[GaussianSteps]) -> Epsilons:
+        delta = self.privacy.delta
+        return Epsilons(
+            job=compute_epsilon(steps, delta),
+            total=compute_total_epsilon(self.earlier, steps, delta),
+        )
 
 
 class NoisyMean(ClippedSum):

@@ -41,8 +41,13 @@ class ClientPrivateRounds(PlainRounds):
         super().__init__(state)
         self._curator = curator
         self._reveals_metrics = curator.privacy.reveal_metrics
-        self.epsilon = curator.epsilon
-        """The budget that is spent, including a round that is being written."""
+        self._spent = curator.spent
+        """Includes a round that is being written."""
+
+    @property
+    def epsilon(self) -> float:
+        """How much of the job's budget is spent."""
+        return self._spent.job
 
     def redact_hello(self, hello: Hello) -> Hello:
         """Reduce the worker's sample counts to 0 or 1.
@@ -104,19 +109,22 @@ class ClientPrivateRounds(PlainRounds):
             return None
         message = (
             f"round {current.number} would exceed the privacy budget: "
-            f"epsilon {curator.next_epsilon:.4g} of {curator.privacy.epsilon:g}"
+            f"epsilon {curator.next_spent.job:.4g} of {curator.privacy.epsilon:g}"
         )
         return out_of_budget(self.state, message)
 
     def conclude(self, current: Round, outcome: Outcome) -> Conclusion:
         """Close the round. A client without an update counts as a delta of zero."""
-        self.epsilon = self._curator.next_epsilon
+        self._spent = self._curator.next_spent
         self._curator.authorize(current.number, expected_clients(self.state.spec))
         return super().conclude(current, outcome)
 
     def summary(self) -> dict[str, Any]:
         """Return the spent budget. An aborted round draws no noise, and spends none."""
         if self.state.early_success is not None:
-            self.epsilon = self._curator.epsilon
+            self._spent = self._curator.spent
         noise = self._curator.noise_multiplier
-        return {"epsilon": self.epsilon, "noise_multiplier": noise, "redacted": True}
+        fields = {"epsilon": self._spent.total, "noise_multiplier": noise, "redacted": True}
+        if self._curator.earlier.runs:
+            fields["job_epsilon"] = self._spent.job
+        return fields

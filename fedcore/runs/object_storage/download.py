@@ -246,6 +246,7 @@ def _download_models(bucket: Bucket, manifest: Manifest, folder: Path) -> list[s
         damaged = _download_all(bucket, manifest, names, checkpoints)
         if damaged:
             return damaged
+        link_or_copy(folder / EVENTS, checkpoints / EVENTS)  # they have the models' lineage
         publish_newest_version(checkpoints)
         publish_best_version(checkpoints, summary)
         for model in checkpoints.glob("*.safetensors"):

@@ -13,6 +13,7 @@ from typer.testing import CliRunner
 from fedcore.cli.main import app
 from fedcore.protocol.auth.keys import public_text
 from fedcore.reporting.write_report import read_summary
+from fedcore.runs.summary import RunSummary
 from fedcore.spec import Spec
 from fedcore_studies.analyses.study_report.jobs import read_job
 from fedcore_studies.disclosure_wording import list_protections
@@ -117,7 +118,7 @@ def test_protections_name_their_exceptions():
         "workers": {"replicas": 3, "evaluators": 1},
         "privacy": {"epsilon": 4, "delta": 1e-6},
     }
-    found = list_protections(Spec.model_validate(spec), 3.5)
+    found = list_protections(Spec.model_validate(spec), RunSummary(epsilon=3.5))
     assert found["secure aggregation"] == "no"
     assert (
         found["differential privacy"]
