@@ -207,6 +207,7 @@ def test_worker_pod():
         "FEDCORE_ENTRYPOINT": "my.task:make",
         "FEDCORE_READY_FILE": "/run/fedcore/ready",
         "FEDCORE_TERMINATION_DETAIL": "0",
+        "FEDCORE_SEND_LOG": "1",
         "FEDCORE_CA_FILE": "/etc/fedcore/ca/ca.crt",
     }
     assert (container["image"], container["command"]) == ("worker:1", ["fedcore", "worker"])
@@ -448,3 +449,12 @@ def test_a_strategy_runs_beside_the_coordinator_without_its_secrets():
     assert sidecar["command"] == ["fedcore", "strategy", "study:Newton", f"--socket={socket}"]
     assert pod["metadata"]["annotations"]["eks.amazonaws.com/skip-containers"] == "strategy"
     assert {"name": "registry"} in pod["spec"]["imagePullSecrets"]
+
+
+@pytest.mark.parametrize(
+    "protection",
+    [{"privacy": {"epsilon": 1}}, {"security": {"secureAggregation": {"mode": "required"}}}],
+    ids=str,
+)
+def test_with_masks_or_privacy_a_worker_is_told_to_keep_its_log_to_itself(protection):
+    assert env(worker(protection))["FEDCORE_SEND_LOG"] == "0"

@@ -121,6 +121,7 @@ CHECKS = {
 NOT_PLAYED = {
     "challenge": "has a random string",
     "status": "has the session",
+    "keep_log": "is never made by a site's worker, as tests/worker/test_failure_log.py shows",
     "model": "has the site's token, the slot and a part's number",
     "upload_offset": "has the checksum of an upload",
     "upload_part": "has a part of an upload",
