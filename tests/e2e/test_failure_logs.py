@@ -42,7 +42,13 @@ fedcore.sync(model, samples=10)
 AT_IMPORT = {"task.py": TASK.format(at_import=RAISE, in_round="")}
 IN_ROUND = {"task.py": TASK.format(at_import="", in_round=RAISE)}
 ONCE = {"replicas": 1, "maxRestartsPerWorker": 0}
-MASKED = {"security": {"secureAggregation": {"mode": "required"}}}
+CLAIM = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "100Mi"}}}
+WITH_STATE = ONCE | {"stateClaimTemplate": {"spec": CLAIM}}
+MASKED = {
+    "security": {"secureAggregation": {"mode": "required"}},
+    "workers": WITH_STATE | {"replicas": 3},
+}
+PRIVATE = {"privacy": {"epsilon": 8}, "workers": WITH_STATE}
 KEPT = ["import-volume", "round-volume", "import-bucket", "round-bucket", "script"]
 WITHHELD = ["masked", "private"]
 
@@ -68,9 +74,8 @@ def fedjob(cluster, operator, store, tmp_path_factory):
             "import-bucket": (AT_IMPORT, in_bucket(f"{namespace}/import", store)),
             "round-bucket": (IN_ROUND, in_bucket(f"{namespace}/round", store)),
             "script": ({"train.py": SCRIPT}, {"task": {"script": {"path": "train.py"}}}),
-            "masked": (IN_ROUND, MASKED | {"workers": ONCE | {"replicas": 3}}),
-            "private": (AT_IMPORT, {"privacy": {"epsilon": 8}}),
-            "unmet": (IN_ROUND | {"requirements.txt": "numpy<1\n"}, {}),
+            "masked": (IN_ROUND, MASKED),
+            "private": (AT_IMPORT, PRIVATE),
         }
         for name, (files, spec) in projects.items():
             submit(fedjob, name, files, spec)
@@ -150,6 +155,10 @@ def test_with_masks_or_privacy_it_goes_with_the_pod(fedjob, name):
 
 
 def test_the_status_keeps_why_the_requirements_are_not_met(fedjob):
+    submit(fedjob, "unmet", IN_ROUND | {"requirements.txt": "numpy<1\n"}, {})
+    job = Job(fedjob.cluster, fedjob.namespace, "unmet")
+    job.wait_end()
+    job.delete_pod("unmet-worker-0-1")
     assert "cannot install the requirements" in fedjob("why", "unmet")
 
 
