@@ -232,8 +232,9 @@ heart-against-r: $(VENV)/.dev ## Compare a study of four differently coded hospi
 console-pictures: $(VENV)/.dev ## Draw the pictures of docs/guides/approve.md from a real run of the study in docs/guides/federation.md
 	PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m tests.studies.federation.console.pictures
 
-lock: $(BIN)/uv ## Update requirements.lock
+lock: $(BIN)/uv ## Update requirements.lock and images/runtime.lock
 	$(BIN)/uv pip compile pyproject.toml $(TEMPLATES) tests/examples/requirements.txt --universal --extra $(EXTRAS) --group dev --group images --group release --generate-hashes --no-header --no-emit-index-url --quiet --upgrade -o requirements.lock
+	$(BIN)/uv pip compile images/runtime.in --universal --python-version 3.11 --no-deps --generate-hashes --no-header --no-annotate --no-emit-index-url --quiet --upgrade -o images/runtime.lock
 
 release: $(VENV)/.base ## Build packages, charts, the kubectl plugin and images into dist/ (docs/development/publishing.md); OPTIONS="--without images"
 	PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python hack/release/build.py $(OPTIONS)

@@ -16,7 +16,6 @@ from string import Template
 
 from fedcore.cli.error_output import fail
 from fedcore.extension import find_extension
-from fedcore.version import RELEASE
 
 DEFAULT = "pytorch"
 TRAINERS_HINT = (
@@ -26,10 +25,6 @@ TRAINERS_HINT = (
 )
 _NAME_CHARS = 45
 _FOLDER = Path(__file__).parent / "templates"
-_COPY_TABLES = (
-    "# The made-up tables. Mount real data instead of copying it into an image.\n"
-    "COPY *.csv /opt/data/\nENV FEDCORE_DATA=/opt/data\n"
-)
 _MODEL_ROWS = (
     "| `model.py` | the network and its preprocessing |\n"
     "| `predict.py` | classifies images with a trained model |\n"
@@ -144,33 +139,29 @@ def _files(name: str, template: str) -> dict[str, str]:
 
     # Add the files that all projects have.
     requirements = files.get("requirements.txt", "").splitlines()
-    values = {"name": name, "version": RELEASE, "dependencies": json.dumps(requirements)}
+    values = {"name": name, "dependencies": json.dumps(requirements)}
     own_readme = files.get("README.md")
     for path in sorted((_FOLDER / "common").iterdir()):
         files[path.stem] = Template(path.read_text(encoding="utf-8")).substitute(values)
     if own_readme is not None:  # it continues the common one
         files["README.md"] += f"\n{own_readme}"
 
-    # They are written for a task.py without packages or tables. Adapt them to this template.
-    dockerfile = files["Dockerfile"]
+    return files | {"README.md": _adapt_readme(files)}
+
+
+def _adapt_readme(files: dict[str, str]) -> str:
+    """Return the README, which is written for a task.py, for a project with these files."""
     readme = files["README.md"]
-    if requirements:
-        dockerfile = re.sub(r"(?m)^# (?=USER|COPY|RUN)", "", dockerfile)  # uncomment pip's lines
     if "train.py" in files:  # a script
-        dockerfile = dockerfile.replace("COPY task.py", "COPY *.py").replace("task.py", "train.py")
         readme = readme.replace("task.py", "train.py")
         if "model.py" in files:
             readme = readme.replace(
                 "| `train.py` | data, model and", f"{_MODEL_ROWS}| `train.py` | data and"
             )
     elif "task.py" not in files:  # a built-in task, which reads tables
-        dockerfile = dockerfile.replace("task.py needs", "the task needs")
-        dockerfile = dockerfile.partition("COPY task.py")[0] + _COPY_TABLES
         readme = re.sub(r"(?m)^\| `task.py` .*", _TABLES_ROW, readme)
         readme = readme.replace("`task.py`", "the task")
-    elif "site-{index}.csv" in files["job.yaml"]:
-        dockerfile += _COPY_TABLES
-    return files | {"Dockerfile": dockerfile, "README.md": readme}
+    return readme
 
 
 def _missing(requirements: str) -> bool:

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import re
-import site
 import ssl
 import subprocess
 import sys
-import sysconfig
 import tomllib
-import venv
 from contextlib import suppress
 from importlib import metadata
 from importlib.util import find_spec
@@ -23,6 +19,7 @@ from packaging.requirements import InvalidRequirement, Requirement
 
 from fedcore._util.installation import DISTRIBUTION
 from fedcore.shipping.errors import InstallError, ProjectError
+from fedcore.shipping.launcher import CONSTRAINTS, create_environment, pip_variables
 from fedcore.spec.sections.task import REQUIREMENT
 
 if TYPE_CHECKING:
@@ -182,7 +179,7 @@ def install(requirements: Sequence[str], index: PackageIndex, environment: Path)
         log = Path(private_folder, "log")
         log.touch()
         command = [str(python), "-I", "-m", "pip", "install", *_pip_options(index), f"--log={log}"]
-        variables = {**os.environ, "NETRC": str(netrc)}
+        variables = {**pip_variables(), "NETRC": str(netrc)}
         if index.ca:
             authorities = Path(private_folder, "ca.crt")
             authorities.write_text(_trusted_certificates(index), "utf-8")
@@ -212,20 +209,16 @@ def _trusted_certificates(index: PackageIndex) -> str:
 
 
 def _create_environment(environment: Path) -> Path:
-    """Create a virtual environment on top of the image's packages, and return its Python."""
-    try:
-        venv.create(environment, symlinks=True, with_pip=find_spec("pip") is None)
-    except (subprocess.CalledProcessError, SystemExit) as error:
-        # Without ensurepip, Debian's venv exits.
-        raise InstallError(
-            "the image has neither pip nor ensurepip; build an image with the requirements"
-        ) from error
-    # Unlike `pip install --target`, this lets pip see the image's packages, so it does not download
-    # PyTorch again.
-    packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(environment)}))
-    lines = [f"import site; site.addsitedir({path!r})\n" for path in site.getsitepackages()]
-    (packages / "image.pth").write_text("".join(lines), "utf-8")
-    return environment / "bin/python"
+    """Create a virtual environment with pip on top of the image's packages; return its Python."""
+    python = create_environment(environment)
+    # FedCore's own images have no pip. In any other image, the launcher has provided one.
+    if find_spec("pip") is None:
+        added = subprocess.run([python, "-I", "-m", "ensurepip"], capture_output=True, check=False)
+        if added.returncode != 0:
+            raise InstallError(
+                "the image has neither pip nor ensurepip; build an image with the requirements"
+            )
+    return python
 
 
 def _pip_options(index: PackageIndex) -> list[str]:
@@ -237,6 +230,10 @@ def _pip_options(index: PackageIndex) -> list[str]:
         "--only-binary=:all:",  # images have no compiler
         f"--index-url={index.url}",
     ]
+    # In a team's image, the launcher has listed the packages that must stay as they are.
+    constraints = Path(sys.prefix, CONSTRAINTS)
+    if constraints.exists():
+        options.append(f"--constraint={constraints}")
     # pip ignores an index without TLS unless its host is trusted.
     if index.url.startswith("http://"):
         options.append(f"--trusted-host={urlsplit(index.url).netloc}")
@@ -265,6 +262,12 @@ def _explain_pip_failure(
         )
     if "Retrying (" in result.stderr:
         return "the package index does not answer"
+    kept = re.search(r"The user requested \(constraint\) (\S+)===(\S+)", log)
+    if kept:
+        return (
+            f"they need another version of {kept[1]} than the image's {kept[2]}, which is never "
+            "replaced; loosen them, or choose another image"
+        )
     first_error = re.search(r"^ERROR: (.*)", result.stderr, re.MULTILINE)
     if first_error:
         return first_error[1]

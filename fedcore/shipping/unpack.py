@@ -6,11 +6,8 @@ init container, so its errors are in their log and count as their exit.
 
 from __future__ import annotations
 
-import json
 import os
-import signal
 import sys
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
@@ -18,15 +15,13 @@ from fedcore._util.files.guarded_path import GuardedPath
 from fedcore._util.text import first_names
 from fedcore.shipping.archive import unpack
 from fedcore.shipping.errors import InstallError, ProjectError
+from fedcore.shipping.launcher import become_fedcore, exit_on_sigterm, fail, put_first_in_path
 from fedcore.shipping.package_index import PackageIndex, take_index
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
 _EXIT_FAILED = 1
-_EXIT_INVALID = 2
-_EXIT_TERMINATED = 128 + signal.SIGTERM
-_MAX_MESSAGE_CHARS = 512
 
 
 def start(
@@ -57,8 +52,7 @@ def start(
         URL of the package index. If it is empty, the image must satisfy the requirements. Its
         credentials come from the environment.
     """
-    # The first process of a container ignores SIGTERM unless it has a handler.
-    signal.signal(signal.SIGTERM, lambda *_: os._exit(_EXIT_TERMINATED))
+    exit_on_sigterm()
     # This also removes the index's credentials from the environment, so that the project's code
     # does not inherit them.
     package_index = take_index(index)
@@ -74,9 +68,9 @@ def start(
         unpack(archive, sha256, project)
         python = _python_with(requirements, package_index, environment)
     except InstallError as error:
-        _fail("InstallFailed", str(error), _EXIT_FAILED)
+        fail("InstallFailed", str(error), _EXIT_FAILED)
     except ProjectError as error:
-        _fail("InvalidProject", str(error), _EXIT_INVALID)
+        fail("InvalidProject", str(error))
 
     if command[0] == "coordinator":
         # The coordinator holds the job's keys, so it must never import a file of the project.
@@ -89,8 +83,7 @@ def start(
         if "FEDCORE_SITE_DIR" not in os.environ:
             os.chdir(project)
         os.environ["FEDCORE_JOB_DIR"] = str(project)
-    # -P keeps the working directory off `sys.path`, so no file in it can shadow a module.
-    os.execv(python, [str(python), "-P", "-m", "fedcore.cli.main", *command])  # noqa: S606 - our own interpreter
+    become_fedcore(python, list(command))
 
 
 def _python_with(requirements: Sequence[str], index: PackageIndex, environment: Path) -> Path:
@@ -108,17 +101,5 @@ def _python_with(requirements: Sequence[str], index: PackageIndex, environment: 
             f"build an image with {first_names(missing, 3)}"
         )
     python = install(requirements, index, environment)
-    # The task may start programs that its packages bring along.
-    os.environ["PATH"] = f"{python.parent}{os.pathsep}{os.environ.get('PATH', os.defpath)}"
+    put_first_in_path(python.parent)
     return python
-
-
-def _fail(reason: str, message: str, exit_code: int) -> NoReturn:
-    """Print an error, write the container's termination message, and exit."""
-    print(f"error: {message}", file=sys.stderr)
-    termination_file = os.environ.get("FEDCORE_TERMINATION_FILE")
-    if termination_file:
-        report = {"schema": 1, "reason": reason, "message": message[:_MAX_MESSAGE_CHARS]}
-        with suppress(OSError):
-            Path(termination_file).write_text(json.dumps(report), encoding="utf-8")
-    sys.exit(exit_code)

@@ -52,7 +52,9 @@ WORKER_ENV = (
     "FEDCORE_TERMINATION_DETAIL",
 )
 """Environment variables that the operator sets on workers."""
-RESERVED_PATHS = ("/etc/fedcore", "/var/lib/fedcore", "/run/fedcore", "/srv/fedcore")
+RUNTIME_DIR = "/srv/fedcore-runtime"
+"""Where a container finds FedCore if its image lacks it."""
+RESERVED_PATHS = ("/etc/fedcore", "/var/lib/fedcore", "/run/fedcore", "/srv/fedcore", RUNTIME_DIR)
 """Directories below which only the operator mounts volumes."""
 
 _RESERVED_VOLUMES = "fedcore-"
@@ -117,7 +119,33 @@ def find_pod_problems(spec: Spec) -> list[PodProblem]:
     problems += _check_outline(
         workers.state_claim_template or {}, ("spec", "workers", "stateClaimTemplate")
     )
+    # The containers can be looked at only in templates of the right shape.
+    if not problems and spec.project is not None:
+        problems += _check_commands(spec)
     return problems
+
+
+def _check_commands(spec: Spec) -> Iterator[PodProblem]:
+    """Yield the commands that would replace the one that unpacks a shipped project."""
+    assert spec.project is not None
+    places = [("workers", spec.workers.template, "worker")]
+    if spec.strategy is not None:
+        places.append(("coordinator", spec.coordinator.template, "strategy"))
+    if spec.project.for_sites or spec.task.initial_weights is not None:
+        places.append(("coordinator", spec.coordinator.template, "coordinator"))
+    for section, template, name in places:
+        if "command" in find_container(template or {}, name):
+            message = (
+                f"the container {name} has a command, so it would start without the project's "
+                "files; remove the command, or put the code into the image and use kubectl apply"
+            )
+            yield PodProblem(("spec", section, "template"), message)
+
+
+def find_container(template: Mapping[str, Any], name: str) -> dict[str, Any]:
+    """Return the container of this name in a pod template; empty if there is none."""
+    containers = containers_of(template.get("spec", {})).values()
+    return next((container for container in containers if container.get("name") == name), {})
 
 
 def find_lost_state(spec: Spec) -> list[PodProblem]:

@@ -88,6 +88,8 @@ class Images(StatusModel):
     """Image of the coordinator."""
     worker: Annotated[str, Field(max_length=512)]
     """Image of the workers."""
+    runtime: Annotated[str, Field(max_length=512)] | None = None
+    """Image from which FedCore is added to that of the workers. Unset if they run FedCore's own."""
 
 
 class LastExit(StatusModel):

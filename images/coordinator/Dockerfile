@@ -8,6 +8,9 @@ WORKDIR /src
 RUN command -v cc || { apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev; } || echo "no C compiler"
 COPY images/install.py pyproject.toml requirements.lock ./
 RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=certificates python3 install.py dependencies --extra s3
+# The wheels with which pods add FedCore to a team's own image.
+COPY images/runtime.lock images/
+RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=certificates /opt/build-tools/bin/python install.py runtime
 COPY . .
 RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=certificates python3 images/install.py package
 

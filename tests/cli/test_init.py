@@ -13,7 +13,7 @@ from fedcore.cli.init import _missing, init, templates
 from fedcore.spec.loading import load_job
 from fedcore.tasks.entrypoint_check import check_entrypoint
 
-FILES = {"task.py", "job.yaml", "Dockerfile", "README.md", "test_task.py", "pyproject.toml"}
+FILES = {"task.py", "job.yaml", "README.md", "test_task.py", "pyproject.toml"}
 
 
 @pytest.fixture
@@ -79,8 +79,6 @@ def test_every_template_is_a_project_whose_image_has_its_packages(tmp_path, temp
     assert init("my-project", tmp_path, template) == 0
     folder = tmp_path / "my-project"
     assert load_job(folder / "job.yaml").metadata.name == "my-project"
-    installs = "\nRUN python -m ensurepip" in (folder / "Dockerfile").read_text()
-    assert installs == (folder / "requirements.txt").exists()
 
 
 @pytest.mark.parametrize(

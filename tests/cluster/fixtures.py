@@ -13,6 +13,8 @@
     ``FEDCORE_E2E_REGISTRY``.
 ``prometheus_image``
     Name of an image of Debian's Prometheus, which every node of ``local_cluster`` has.
+``team_images``
+    Gives the nodes of ``local_cluster`` the images of `tests.cluster.team_images`.
 ``namespace``
     A namespace of ``cluster`` for one test, at pod security level restricted.
 
@@ -24,7 +26,7 @@ import fcntl
 import json
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -33,12 +35,13 @@ import pytest
 from images.build import IMAGES, version
 from support.limits import HANG_SECONDS
 from support.programs import leave_out
+from tests.cluster import team_images
 from tests.cluster.apiserver import apiserver as run_apiserver
 from tests.cluster.availability import prepare_apiserver, prepare_cluster
 from tests.cluster.build import is_built, target
 from tests.cluster.cluster import LocalCluster, start
 from tests.cluster.errors import ClusterError, Unavailable
-from tests.cluster.images import PROMETHEUS, node_images, reference
+from tests.cluster.images import PROMETHEUS, Base, node_images, reference
 from tests.cluster.kubernetes import Kubernetes, minified
 from tests.cluster.places import cache
 
@@ -95,10 +98,9 @@ def cluster(
             tmp_path_factory.mktemp("kubeconfig"),
         )
         return
-    torch = any(
-        "torch_worker_image" in getattr(item, "fixturenames", ()) for item in request.session.items
-    )
-    with own_cluster(NODES, torch=torch) as running:
+    wanted = {name for item in request.session.items for name in getattr(item, "fixturenames", ())}
+    bases = team_images.ALL if "team_images" in wanted else ()
+    with own_cluster(NODES, torch="torch_worker_image" in wanted, bases=bases) as running:
         yield running
 
 
@@ -131,6 +133,11 @@ def torch_worker_image(cluster: Kubernetes) -> str:
     of the session has this argument.
     """
     return _image(cluster, "worker")
+
+
+@pytest.fixture(scope="session", name="team_images")
+def _team_images(local_cluster: LocalCluster) -> None:
+    """Images without FedCore. They take gigabytes, so the nodes have them only on request."""
 
 
 @pytest.fixture(scope="session")
@@ -205,16 +212,18 @@ def _releases(cluster: Kubernetes) -> list[dict[str, str]]:
 
 
 @contextmanager
-def own_cluster(nodes: int, *, torch: bool = False, ipv6: bool = False) -> Iterator[LocalCluster]:
+def own_cluster(
+    nodes: int, *, torch: bool = False, bases: Sequence[Base] = (), ipv6: bool = False
+) -> Iterator[LocalCluster]:
     """A further cluster, for tests of what there can be only once.
 
-    Its nodes have the images, with ``torch`` also that with PyTorch.
+    Its nodes have the images, with ``torch`` also that with PyTorch, and these bases.
     """
     if os.environ.get("FEDCORE_E2E_KUBECONFIG"):
         pytest.skip("needs a cluster of its own; the one of FEDCORE_E2E_KUBECONFIG is in use")
     try:
         prepare_cluster()
-        images = node_images(torch=torch)
+        images = node_images(torch=torch, bases=bases)
     except Unavailable as reason:
         leave_out(f"no test cluster: {reason}")
     with start_lock(fcntl.LOCK_SH):

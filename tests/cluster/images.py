@@ -12,7 +12,7 @@ import os
 import re
 import shlex
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -40,6 +40,10 @@ class Base:
     packages: tuple[str, ...]
     conda_packages: tuple[str, ...] = ()
     """From conda-forge, in `CONDA`, whose programs come first in the path."""
+    commands: tuple[str, ...] = ()
+    """Run last, on this machine, with the root of the image in ``$1``."""
+    variables: tuple[str, ...] = ()
+    """Environment variables of the image, as ``NAME=value``."""
 
     def recipe(self) -> list[str]:
         """Options of mmdebstrap."""
@@ -52,6 +56,7 @@ class Base:
             f"{create} --override-channels --channel conda-forge {shlex.join(self.conda_packages)}"
         )
         hooks = [f"--customize-hook={conda}"] if self.conda_packages else []
+        hooks += [f"--customize-hook={command}" for command in self.commands]
         return [
             "--mode=root",
             "--variant=essential",
@@ -64,7 +69,8 @@ class Base:
     @property
     def reference(self) -> str:
         """Name of the image, which changes with the recipe."""
-        return f"localhost/fedcore-test-base:{hashlib.sha256(repr(self.recipe()).encode()).hexdigest()[:12]}"  # noqa: E501
+        digest = hashlib.sha256(repr([*self.recipe(), *self.variables]).encode()).hexdigest()
+        return f"localhost/fedcore-test-base:{digest[:12]}"
 
 
 PYTHON = Base(("python3", "python3-venv", "libstdc++6", "ca-certificates", "apt"))
@@ -92,10 +98,11 @@ def reference(name: str) -> str:
     return TEST_IMAGES[name][0].reference("localhost", TAG)
 
 
-def node_images(*, torch: bool = False) -> Path:
+def node_images(*, torch: bool = False, bases: Sequence[Base] = ()) -> Path:
     """Return the `image_store` of the tests: FedCore's images and Prometheus; raises as `archive`.
 
-    The worker with PyTorch is there on request only, as it takes minutes to build.
+    The worker with PyTorch is there on request only, as it takes minutes to build. So are
+    further ``bases``.
     """
     names = [name for name in TEST_IMAGES if torch or name != "worker"]
     # Before the builds, since the tests of `make images` need their layers.
@@ -106,7 +113,7 @@ def node_images(*, torch: bool = False) -> Path:
                 {reference(one) for one in TEST_IMAGES}
                 | {one.reference for _, one in TEST_IMAGES.values()},
             )
-    return image_store([*map(archive, names), base_archive(PROMETHEUS)])
+    return image_store([*map(archive, names), *map(base_archive, [PROMETHEUS, *bases])])
 
 
 def archive(name: str) -> Path:
@@ -243,9 +250,9 @@ def ensure_base(base: Base, buildah: list[str]) -> None:
         return
     tree = _folder() / "base.tar"
     run(["mmdebstrap", *base.recipe(), tree, *_sources()], seconds=BASE_SECONDS)
-    recipe = f"FROM scratch\nADD {tree.name} /\n" + (
-        f"ENV PATH={CONDA}/bin:/usr/bin:/bin\n" if base.conda_packages else ""
-    )
+    variables = [f"PATH={CONDA}/bin:/usr/bin:/bin"] if base.conda_packages else []
+    variables += base.variables
+    recipe = f"FROM scratch\nADD {tree.name} /\n" + "".join(f"ENV {one}\n" for one in variables)
     run(
         [
             *buildah,

@@ -3,10 +3,12 @@
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tomllib
 from contextlib import closing
+from pathlib import Path
 
 import numpy as np
 import pandas as pd
@@ -15,6 +17,8 @@ from packaging.requirements import Requirement
 from safetensors.numpy import load_file
 from statsmodels.formula.api import logit
 
+from fedcore.shipping import launcher
+from images import install
 from support.conda import install_from_conda_forge
 from support.extension import HAS_STUDIES
 from support.programs import leave_out, program
@@ -35,6 +39,16 @@ assert "site-packages" in fedcore.__file__ and "site-packages" in fedcore_studie
 assert not os.path.exists({str(REPOSITORY / "fedcore")!r})
 assert [name for _, name in socket.if_nameindex()] == ["lo"]
 model = {{"w": np.zeros(1)}}
+for epoch in fedcore.epochs(2, model, samples=100):
+    model["w"] += 1
+"""
+SCRIPT_WITH_VERSIONS = """
+from importlib.metadata import version
+import fedcore, numpy as np, pydantic
+
+assert (np.__version__, version("rich")) == ("1.26.4", "13.7.1")
+assert pydantic.VERSION.startswith("2.")
+model = {"w": np.zeros(1)}
 for epoch in fedcore.epochs(2, model, samples=100):
     model["w"] += 1
 """
@@ -67,9 +81,11 @@ class Installation:
             leave_out("conda-forge's Python needs micromamba")
         self.folder = folder
         self.venv = folder / "venv"
+        self.log = ""
+        """Standard error of the last program."""
         uv("venv", f"--python={conda}/bin/python", self.venv)
-        core, *others = wheels
-        wanted = [f"{core}[{','.join(extras)}]", *others, *pins]
+        core = [f"{wheel}[{','.join(extras)}]" for wheel in wheels[:1]]
+        wanted = [*core, *wheels[1:], *pins]
         uv("pip", "install", f"--python={self.venv}", *wanted)
 
     def run(self, program, *arguments):
@@ -91,6 +107,7 @@ class Installation:
                 log += line.decode()
                 if b"error_repeated" in line:  # the job would wait for its deadline
                     process.terminate()
+        self.log = log
         assert process.returncode == 0, output.read_text() + log
         assert "Warning: " not in log
         return output.read_text()
@@ -169,6 +186,31 @@ def test_a_hub_and_a_sandboxed_site_train_a_script(wheels, tmp_path, monkeypatch
         eventually(lambda: federation.approve("a", job))
         eventually(lambda: job.current_status().has_ended)
     assert load_file(job.path / "model.safetensors")["w"].tolist() == [2.0]
+
+
+@pytest.mark.linux
+def test_the_launcher_adds_fedcore_to_old_packages(wheels, tmp_path, monkeypatch):
+    runtime = tmp_path / "runtime"
+    monkeypatch.setattr(install, "TOOLS", Path(sys.prefix))
+    install.download_runtime(REPOSITORY, runtime / "wheels", [OLDEST])
+    shutil.copy(launcher.__file__, runtime)
+    for wheel in wheels:
+        shutil.copy(wheel, runtime / "wheels")
+
+    # A team's environment has neither pip nor FedCore. Its pyOpenSSL needs an old cryptography.
+    old_packages = ["numpy==1.26.4", "pydantic==1.10.22", "pyopenssl==24.3.0", "rich==13.7.1"]
+    team = Installation(tmp_path, [], OLDEST, [], old_packages)
+    (tmp_path / "train.py").write_text(SCRIPT_WITH_VERSIONS)
+    spec = {"task": {"script": {"path": "train.py"}}, "rounds": 2, "workers": {"replicas": 1}}
+    job = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob", "spec": spec}
+    (tmp_path / "job.yaml").write_text(json.dumps({**job, "metadata": {"name": "old"}}))
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    monkeypatch.setenv("PIP_CONSTRAINT", str(tmp_path / "missing.txt"))
+
+    team.run("python3", runtime / "launcher.py", "run", "job.yaml", "--run-dir=run")
+    assert load_file(tmp_path / "run/model.safetensors")["w"].tolist() == [2.0]
+    (warning,) = re.findall("warning: FedCore needs a newer package.*", team.log)
+    assert re.search("pyopenssl 24.3.0 requires cryptography<45.*cryptography 5", warning)
 
 
 @pytest.mark.studies

@@ -127,6 +127,12 @@ SHARDS = [
         _KUBERNETES,
     ),
     Group(
+        "cluster-team-images",
+        "long-e2e",
+        "e2e/test_team_images.py",
+        f"{_KUBERNETES} fedcore/shipping/ fedcore/tasks/torch/",
+    ),
+    Group(
         "cluster-release",
         "long-e2e",
         "cluster/ e2e/test_registry.py e2e/test_release.py",

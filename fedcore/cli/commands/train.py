@@ -158,8 +158,7 @@ def init(
 ) -> None:
     """Create a project from a template.
 
-    The project is ready to run. It contains a job.yaml, the training code, a Dockerfile and a
-    README.
+    The project is ready to run. It contains a job.yaml, the training code and a README.
     """
     from fedcore.cli.init import init as init_now
 

@@ -31,6 +31,7 @@ from fedcore.reporting.views.explanations import (
 )
 from fedcore.reporting.views.round_outlook import describe_forecast
 from fedcore.runs.caveats import describe_note
+from fedcore.shipping.launcher import IMAGE_REASONS
 from fedcore.spec.status import HEARTBEAT_SECONDS
 
 if TYPE_CHECKING:
@@ -52,6 +53,7 @@ _ENDS_OF_PROCESSES = {
     EndReason.NON_RETRYABLE_EXIT,
     EndReason.COORDINATOR_FAILED,
     EndReason.QUORUM_UNREACHABLE,
+    *IMAGE_REASONS,
 }
 """Ends that only sum up what has happened to the job's processes."""
 _ENDS_OF_WAITING = {EndReason.STARTUP_DEADLINE_EXCEEDED, EndReason.QUORUM_LOST}
@@ -124,7 +126,8 @@ def _headline(snapshot: Snapshot, now: datetime, command: CommandMaker) -> Remar
             sentence += f" in {span((ended - status.start_time).total_seconds())}"
         return Remark(sentence)
     if status.ending is not None:
-        return _describe_end(f"{job} is being stopped", status.reason, status.message, command)
+        head = f"{job} is being stopped"
+        return _describe_end(head, status.ending.reason, status.message, command)
     if status.phase == "Suspended":
         return Remark(f"{job} is suspended {reached}, and its pods are deleted")
     if status.phase == "Queued":

@@ -12,6 +12,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Protocol
 
 from fedcore.reporting.views.durations import span
+from fedcore.shipping.launcher import IMAGE_REASONS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -257,7 +258,15 @@ JOB_PROBLEMS = {
 _PREEMPTED = Explanation(
     "got preempted by a pod with a higher priority", "give the job a priorityClassName"
 )
-_NOT_STARTED = Explanation("could not be started", "correct the command in the template")
+_NOT_STARTED = Explanation(
+    "could not be started",
+    "correct what the message names, such as a command in the template; the worker image of the "
+    "default profile must contain FedCore, so name any other in workers.image",
+)
+_UNSUITABLE_IMAGE = Explanation(
+    "cannot run FedCore in this image",
+    "set workers.image to an image that has what the message names (docs/guides/images.md)",
+)
 _SHUTDOWN = Explanation("ran on a node that was shut down")
 
 PROCESS_PROBLEMS = {
@@ -396,6 +405,7 @@ PROCESS_PROBLEMS = {
         "free space on the volume, or request a larger one in workers.stateClaimTemplate",
     ),
     "InvalidJob": Explanation("found an invalid job or option", _LOGS),
+    **dict.fromkeys(IMAGE_REASONS, _UNSUITABLE_IMAGE),
     "InvalidProject": Explanation("could not use the shipped project", _LOGS),
     "InstallFailed": Explanation(
         "could not install the project's requirements",

@@ -1,6 +1,6 @@
 """Choose a worker's device, and move values there.
 
-All of it goes through `torch.accelerator`, so no code depends on the kind of accelerator.
+Devices are found through `torch.accelerator`, so no other code depends on their kind.
 """
 
 from __future__ import annotations
@@ -26,6 +26,9 @@ CPU = torch.device("cpu")
 
 def accelerators() -> list[str]:
     """Return the names of the accelerators that this process can use, such as ``cuda:0``."""
+    # A team's image may have a PyTorch from before 2.6, where only CUDA is looked for.
+    if not hasattr(torch, "accelerator"):
+        return [f"cuda:{number}" for number in range(torch.cuda.device_count())]
     if not torch.accelerator.is_available():
         return []
     kind = torch.accelerator.current_accelerator()

@@ -14,7 +14,6 @@ from fedcore._util.text import count, first_names
 from fedcore.protocol.reasons import EndReason
 from fedcore.spec.needed_sites import OTHER_SITES_SECONDS, describe_refusals, find_shortage
 from fedcore.spec.status import MESSAGE_CHARS, Deadline, Ending
-from fedcore.supervision.restart_backoff import NON_RETRYABLE_EXIT_CODE
 from fedcore_operator.api.conditions import ConditionType, Reason, condition, is_queued, reason_of
 from fedcore_operator.controller.completion import fail
 from fedcore_operator.controller.exit_causes import has_ended
@@ -116,7 +115,7 @@ def _quorum_unreachable(status: Status, job: Job) -> tuple[EndReason, str] | Non
     # The last exit has made the quorum unreachable, so it decides the reason.
     last = max(exits, key=lambda index: (exits[index].time, index))
     message += "; " + describe_exit(f"worker-{last}", exits[last])
-    if exits[last].exit_code == NON_RETRYABLE_EXIT_CODE:
+    if any(entry.fatal and entry.index == last for entry in given_up):
         return EndReason.NON_RETRYABLE_EXIT, message
     return EndReason.QUORUM_UNREACHABLE, message
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore._util.text import count
 from fedcore.protocol.reasons import EndReason
+from fedcore.shipping.launcher import IMAGE_REASONS
 from fedcore.spec import format_indexes, parse_indexes
 from fedcore.spec.status import MAX_PROBLEMS, MESSAGE_CHARS, JobProblem
 from fedcore_operator.api.conditions import (
@@ -99,6 +100,9 @@ def _with_problems(status: Status, blockers: list[JobProblem], past: list[JobPro
     """Return the status with these problems, and with the reason that describes the job best."""
     blockers = _merge(blockers)
     reason, message = _main_reason(status, blockers)
+    # `kubectl get` shows only this word, so let it say what the image needs.
+    if reason == EndReason.NON_RETRYABLE_EXIT:
+        reason = next((one.reason for one in past if one.reason in IMAGE_REASONS), reason)
     problems = (*blockers, *_merge(past))
     return status.model_copy(
         update={

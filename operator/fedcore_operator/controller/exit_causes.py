@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
+from fedcore.shipping.launcher import IMAGE_REASONS
 from fedcore.spec.status import COORDINATOR_EXIT_CHARS, WORKER_EXIT_CHARS, LastExit
 from fedcore.supervision.restart_backoff import NON_RETRYABLE_EXIT_CODE, Cause
 
@@ -203,6 +204,8 @@ def _cause(pod: JobPod, container: ContainerExit) -> Cause:
         return Cause.DISRUPTED
     if is_worker and container.code in _NOT_THE_WORKERS_FAULT:
         return Cause.DISRUPTED
+    if container.reason in IMAGE_REASONS:
+        return Cause.FATAL
     # These have a non-retryable exit code, but go away when the previous attempt is gone.
     temporary_reason = _NAME_IN_USE if is_worker else _RUN_DIRECTORY_LOCKED
     if container.code == NON_RETRYABLE_EXIT_CODE and container.reason != temporary_reason:

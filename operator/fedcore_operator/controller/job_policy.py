@@ -12,7 +12,7 @@ from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any
 
 from fedcore.spec import parse_indexes
-from fedcore.spec.pod_checks import containers_of
+from fedcore.spec.pod_checks import containers_of, find_container
 from fedcore_operator.api.names import Role
 from fedcore_operator.api.profiles import find_profile, matches_any, profile_name
 from fedcore_operator.resources.checkpoint_volume import has_checkpoint_volume
@@ -67,6 +67,11 @@ def forbidden_fields(job: Job, settings: OperatorSettings) -> list[str]:
 
     policy = _Policy(settings)
     problems = [*_bucket_problems(job, profile), *_project_problems(job, settings)]
+    if job.spec.project and "command" in find_container(profile.workers.template, Role.WORKER):
+        problems.append(
+            f"spec.project: the profile {profile_name(job)} gives workers a command, so they would "
+            "start without the project's files; choose another profile"
+        )
     if settings.templates != "any":
         problems += policy.problems(job)
         # If users may ship code anyway, other ways to run it need not be closed.

@@ -16,7 +16,14 @@ from pydantic import ValidationError
 
 from fedcore._util.text import one_line
 from fedcore.protocol.reasons import EndReason
-from fedcore.spec.status import MISSING_CHARS, UNDELIVERED_SITES, CaveatStatus, SummaryStatus
+from fedcore.shipping.launcher import NEEDS_PYTHON, SUPPORTED_PYTHONS
+from fedcore.spec.status import (
+    MISSING_CHARS,
+    UNDELIVERED_SITES,
+    WORKER_EXIT_CHARS,
+    CaveatStatus,
+    SummaryStatus,
+)
 from fedcore.spec.times import parse_time
 from fedcore_operator.api import names
 from fedcore_operator.api.conditions import Reason
@@ -32,6 +39,7 @@ if TYPE_CHECKING:
     from fedcore_operator.resources.metadata import Manifest
     from fedcore_operator.resources.workload import ClusterObject
 
+_START_ERRORS = {"StartError", "ContainerCannotRun"}
 _MESSAGE_CHARS = 512
 _MAX_COUNT = 100_000
 
@@ -389,16 +397,34 @@ def _parse_exit(terminated: Mapping[str, Any], role: Role) -> ContainerExit | No
     if not report and role is Role.COORDINATOR:
         log = re.sub(r"token=\S+", "token=...", one_line(text))
         message = log[-_MESSAGE_CHARS:]
+    # A container that never ran has written nothing, so the text is the kubelet's.
+    kubernetes_reason = str(terminated.get("reason") or "")
+    reason = _text(report, "reason")[:64]
+    if kubernetes_reason in _START_ERRORS:
+        reason, message = _describe_start_error(one_line(text))
     return ContainerExit(
         code=int(terminated.get("exitCode", 0)),
         at=_parse_time(terminated.get("finishedAt")),
         started_at=_parse_time(terminated.get("startedAt")),
-        kubernetes_reason=str(terminated.get("reason") or ""),
-        reason=_text(report, "reason")[:64],
+        kubernetes_reason=kubernetes_reason,
+        reason=reason,
         message=message,
         result=_parse_result(report),
         summary=None if report.get("final") else parse_summary(report.get("summary")),
     )
+
+
+def _describe_start_error(text: str) -> tuple[str, str]:
+    """Return our reason, if we have one, and the message for a container that could not start."""
+    # containerd and CRI-O word this differently, but both name the program.
+    if "python3" in text and re.search("executable file.* not found", text):
+        message = (
+            f"FedCore needs {SUPPORTED_PYTHONS}, but the image has no python3 in its PATH, or "
+            "only root may run it"
+        )
+        return NEEDS_PYTHON, message
+    # The cause is at the end, after the steps of the container runtime.
+    return "", text[-WORKER_EXIT_CHARS:]
 
 
 def _parse_termination_message(text: str) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any
 
+from fedcore.spec.pod_checks import find_container
 from fedcore_operator.api.names import Role
 from fedcore_operator.api.profiles import profile_name
 from fedcore_operator.resources.project import shipped_weights
@@ -81,12 +82,8 @@ def _code(job: Job) -> str:
     A profile stands for its image, so that a run in a bucket can continue after an upgrade or on
     another cluster.
     """
-    image = job.spec.workers.image
-    match job.spec.workers.template:
-        case {"spec": {"containers": list(containers)}}:
-            for container in containers:
-                if isinstance(container, dict) and container.get("name") == Role.WORKER:
-                    image = container.get("image", image)
+    container = find_container(job.spec.workers.template or {}, Role.WORKER)
+    image = container.get("image", job.spec.workers.image)
     source = f"image={image}" if image else f"profile={profile_name(job)}"
     project = job.spec.project
     return source if project is None else f"project={project.sha256[:12]} {source}"

@@ -26,6 +26,13 @@ from fedcore_operator.resources.metadata import Manifest, child_metadata, select
 from fedcore_operator.resources.pod_group import choose_scheduler, pod_group
 from fedcore_operator.resources.project import add_project, shipped_weights
 from fedcore_operator.resources.read_only_volumes import protect_read_only_volumes
+from fedcore_operator.resources.team_image import (
+    RUNTIME,
+    add_runtime,
+    needs_runtime,
+    runtime_resources,
+    worker_overrides,
+)
 from fedcore_operator.resources.template_merge import strategic_merge
 from fedcore_operator.resources.volume_claims import claim_source
 from fedcore_operator.resources.worker_data import add_data, data_path, distinct_workers
@@ -72,9 +79,11 @@ def resolve_images(job: Job, settings: OperatorSettings) -> Images:
     if job.status.images is not None and not is_stopped:
         return job.status.images
     profile = profile_of(job, settings.profiles)
+    coordinator = job.spec.coordinator.image or profile.coordinator.image
     return Images(
-        coordinator=job.spec.coordinator.image or profile.coordinator.image,
+        coordinator=coordinator,
         worker=job.spec.workers.image or profile.workers.image,
+        runtime=coordinator if needs_runtime(job, settings) else None,
     )
 
 
@@ -131,6 +140,8 @@ def coordinator_pod(
     if job.spec.strategy is not None:
         pod = strategic_merge(pod, _strategy_sidecar(job, settings, images))
         pod = add_project(job, settings, pod, "initContainers")
+        if images.runtime is not None:
+            pod = add_runtime(job, settings, images.runtime, pod, "initContainers")
     pod = _add_profile(pod, profile.coordinator)
     pod = strategic_merge(pod, job.spec.coordinator.template or {})
     pod = protect_read_only_volumes(pod)
@@ -217,6 +228,12 @@ def worker_pod(
     _mount(pod, "fedcore-shm", "/dev/shm", {"emptyDir": {"medium": "Memory"}})  # noqa: S108
 
     pod = add_project(job, settings, pod)
+    # A command of the template, such as a worker in another language, runs in its image as it is.
+    if images.runtime is not None and "command" not in worker_overrides(job, settings):
+        pod = add_runtime(job, settings, images.runtime, pod)
+        # Python is the only program that such an image is known to have.
+        read_file = ["python3", "-I", "-S", "-c", f"open({_READY_FILE!r})"]
+        pod["spec"]["containers"][0]["readinessProbe"]["exec"]["command"] = read_file
     pod = _add_profile(pod, profile.workers)
     pod = strategic_merge(pod, job.spec.workers.template or {})
     settings_of_job = {"name": str(Role.WORKER), **job.spec.workers.container_settings}
@@ -459,6 +476,8 @@ def _add_limits(pod: Manifest, profile: Profile, role: RoleProfile) -> Manifest:
         if container.get("name") == _STRATEGY:
             _add_resources(container, role)
             _add_threads(container)
+        elif container.get("name") == RUNTIME:
+            container.setdefault("resources", runtime_resources(spec["containers"][0]))
     return pod
 
 

@@ -16,4 +16,4 @@ spec:
     roundTimeoutSeconds: 60
   workers:
     replicas: 4
-    # image: registry.example.com/my-project:1   # on a cluster: an image built with the Dockerfile, if you need one
+    # image: registry.example.com/my-image:1   # on a cluster: your own image, with Python and NumPy

@@ -11,6 +11,7 @@ spec:
       args: [--epochs, "{epochs}", --lr, 0.01]
   workers:
     replicas: 3
-    # On a cluster, each worker gets its folder of a claim, and a GPU:
+    # On a cluster, each worker gets its folder of a claim, a GPU, and your own image:
     # data: [{indexes: 0-2, claimName: images, subPath: "site-{index}", mountPath: /data}]
     # resources: {limits: {nvidia.com/gpu: 1}}
+    # image: registry.example.com/my-cuda-image:1

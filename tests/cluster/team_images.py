@@ -1,0 +1,42 @@
+"""Images as teams have them. None contains FedCore."""
+
+from tests.cluster.images import CONDA, HAPROXY, PYTHON, TORCH, Base
+
+_LIBRARIES = ("libstdc++6", "ca-certificates")
+_OPENBLAS = "libblas=*=*openblas"
+
+CONDA_TORCH = TORCH
+"""Python 3.12 and PyTorch 2.13 in conda."""
+
+VENV_WITHOUT_PIP = Base(
+    _LIBRARIES,
+    ("python=3.13", "pytorch-cpu=2.7", "torchvision", _OPENBLAS),
+    commands=(
+        f'chroot "$1" {CONDA}/bin/python -m venv --without-pip /opt/venv',
+        f'mv "$1"{CONDA}/lib/python3.13/site-packages/* "$1"/opt/venv/lib/python3.13/site-packages',
+        'rm -r "$1"/opt/venv/lib/python3.13/site-packages/pip*',
+        f'rm -r "$1"{CONDA}/lib/python3.13/ensurepip',
+    ),
+    variables=(
+        "PATH=/opt/venv/bin:/usr/bin:/bin",
+        f"LD_LIBRARY_PATH={CONDA}/lib",
+        "TORCH_HOME=/root/.cache/torch",
+    ),
+)
+"""Python 3.13 and PyTorch 2.7. Its cache is in a folder that only root can use."""
+
+OLD_PACKAGES = Base(
+    _LIBRARIES,
+    (
+        *("python=3.11", "pytorch-cpu=2.4", "torchvision", "numpy=1.26", _OPENBLAS),
+        *("aiohttp<3.13", "cryptography<46", "pydantic<2.12", "rich<14", "typer<0.16"),
+        "pyopenssl<25.2",  # requires that old cryptography
+    ),
+)
+"""Python 3.11, PyTorch 2.4, NumPy 1.26, and older packages than FedCore needs."""
+
+OLD_PYTHON = Base(_LIBRARIES, ("python=3.10",))
+WITHOUT_NUMPY = PYTHON
+WITHOUT_PYTHON = HAPROXY
+
+ALL = (CONDA_TORCH, VENV_WITHOUT_PIP, OLD_PACKAGES, OLD_PYTHON, WITHOUT_NUMPY, WITHOUT_PYTHON)
