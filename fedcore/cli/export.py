@@ -19,7 +19,7 @@ from fedcore.cli.finished_model import REFUSALS, locate_model, refuse
 from fedcore.extension import find_extension
 from fedcore.integrations.scripts.export.run import export_script
 from fedcore.jobs.evaluation_project import find_code
-from fedcore.jobs.local.environment import worker_variables
+from fedcore.jobs.local.environment import DATA_VARIABLE, worker_variables
 from fedcore.protocol.run_files import EVENTS, JOB, SITE_REPORT
 from fedcore.runs.model_files import describe_loading
 from fedcore.shipping.errors import ProjectError
@@ -85,17 +85,19 @@ def _export_with_script(
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise ValueError(f"{folder} exists and is not an empty folder; choose another name")
     # A script may also read this variable itself.
-    data = options.data or os.environ.get("FEDCORE_DATA")
+    data = options.data or os.environ.get(DATA_VARIABLE)
     data_path = data_of_worker(Path(data).absolute(), 0) if data else None
     if data_path is not None:
-        os.environ["FEDCORE_DATA"] = str(data_path)
+        os.environ[DATA_VARIABLE] = str(data_path)
 
     name = job.spec.task.worker_entrypoint
     with TemporaryDirectory(prefix="fedcore-code-") as temporary:
         project = find_code(job, model.parent, options.project, Path(temporary, "project"))
         if not (project / name).is_file():
             raise ValueError(f"cannot find the script {name}; name its project with --project")
-        if not options.is_confirmed and not _is_own(project / name, model, options.project):
+        is_own = _is_own(project / name, model, options.project)
+        has_own_variables = _has_own_variables(job, project, model, options)
+        if not options.is_confirmed and not (is_own and has_own_variables):
             _ask(project / name, job)
         print(printable(f"running {name} without training, in a temporary copy"), file=sys.stderr)
         os.environ.update(worker_variables(job.spec))
@@ -131,8 +133,26 @@ def _is_own(script: Path, model: Path, project: Path | None) -> bool:
     return model.parent.resolve() not in between and not any(map(is_tool_folder, between))
 
 
+def _has_own_variables(
+    job: FederatedJob, project: Path, model: Path, options: ScriptOptions
+) -> bool:
+    """Return whether a job sets no variables but those in the user's own job file.
+
+    With a variable such as ``PYTHONPATH``, a run from someone else could make any script run its
+    code.
+    """
+    if not job.spec.workers.env:
+        return True
+    file = project / JOB
+    if not (file.is_file() and _is_own(file, model, options.project)):
+        return False
+    return load_job(file, options.overrides).spec.workers.env == job.spec.workers.env
+
+
 def _ask(script: Path, job: FederatedJob) -> None:
     command = f"{script} {job.spec.task.worker_parameters.get('args', '')}".strip()
+    if job.spec.workers.env:
+        command += f" with the run's {', '.join(entry.name for entry in job.spec.workers.env)}"
     warning = printable(
         f"this runs {command}, which may be another party's code, and can read your files and use "
         "the network"

@@ -48,9 +48,9 @@ SAME_WEIGHT = "model.weight.data = torch.tensor([[0.1, 0.2, 0.3]])"
 SAVE = "torch.save(model.state_dict(), 'model.pt')"
 
 
-def write_job(folder, args=()):
+def write_job(folder, args=(), **workers):
     task = {"script": {"path": "train.py", "args": list(args)}}
-    spec = {"rounds": 2, "task": task, "workers": {"replicas": 2}}
+    spec = {"rounds": 2, "task": task, "workers": {"replicas": 2, **workers}}
     header = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedJob"}
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "job.yaml").write_text(json.dumps(header | {"metadata": {"name": "a"}, "spec": spec}))
@@ -197,6 +197,17 @@ def test_a_script_that_a_run_names_outside_the_users_files_needs_consent(
     monkeypatch.setattr(sys.stdin, "isatty", lambda: True)
     monkeypatch.setattr(typer, "confirm", lambda question, **_: print(question))
     assert "Run it?" in run_export(**options).said
+
+
+def test_variables_that_only_a_run_sets_need_consent(run_export, tmp_path, monkeypatch):
+    monkeypatch.setenv("MARKER", "mine")
+    run_dir = tmp_path / "run"
+    write_job(run_dir, env=[{"name": "MARKER", "value": "of the run"}])
+    (run_dir / "events.jsonl").touch()
+    said = run_export(source=run_dir).said
+    assert "MARKER" in said
+    assert "pass --yes" in said
+    assert os.environ["MARKER"] == "mine"
 
 
 def test_a_site_is_asked_before_it_runs_the_organizers_script(run_export, tmp_path):
