@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from fedcore._util.files.sync import write_atomically
+from fedcore._util.process.addresses import host_port
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.local.credentials import RunCredentials
 from fedcore.jobs.machines.join import Join
@@ -42,7 +43,7 @@ def write_join_files(run_dir: Path, job: FederatedJob, host: str, port: int) -> 
         key = read_key(credentials.token_key)
         certificate = ssl.PEM_cert_to_DER_cert(credentials.certificate.read_text("ascii"))
 
-        address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        address = host_port(host, port)
         fingerprint = certificate_fingerprint(certificate)
         files = []
         for index in range(job.spec.workers.replicas):
