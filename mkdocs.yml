@@ -61,6 +61,7 @@ nav:
           - Install on Kubernetes: guides/install.md
           - Install on Amazon EKS: guides/eks.md
           - Submit a project to a cluster: guides/submit.md
+          - Train in your own image: guides/images.md
           - Set up Prometheus and Grafana: guides/monitoring.md
           - Store checkpoints and models: guides/storage.md
           - Back up jobs and move them to a new cluster: guides/backup.md

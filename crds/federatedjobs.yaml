@@ -574,7 +574,7 @@ spec:
                     maximum: 100
                     default: 0
                   image:
-                    description: Container image of the workers. If unset, the image in the job's profile is used.
+                    description: Container image of the workers. It needs Python and NumPy, and FedCore is added to it. If unset, the image in the job's profile is used.
                     type: string
                     minLength: 1
                     maxLength: 512
@@ -1424,6 +1424,10 @@ spec:
                     maxLength: 512
                   worker:
                     description: Image of the workers.
+                    type: string
+                    maxLength: 512
+                  runtime:
+                    description: Image from which FedCore is added to that of the workers. Unset if they run FedCore's own.
                     type: string
                     maxLength: 512
                 required: [coordinator, worker]

@@ -69,7 +69,7 @@ profiles:
       template: {}                 # pod template with anything else, such as a priority class, a runtime class, annotations or volumes
       egress: []                   # NetworkPolicy rules, for example to the bucket
     workers:
-      image: {repository: fedcore-worker, tag: "", digest: "", pullPolicy: IfNotPresent}
+      image: {repository: fedcore-worker, tag: "", digest: "", pullPolicy: IfNotPresent}   # must contain FedCore; it is added to any other image
       resources: {requests: {cpu: 100m, memory: 256Mi}}
       nodeSelector: {}
       affinity: {}

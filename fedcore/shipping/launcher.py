@@ -30,6 +30,7 @@ PYTHONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
 """The versions for which there are wheels."""
 OLDEST_GLIBC = "2.28"
 OLDEST_NUMPY = "1.24"
+OLDEST_TORCH = "2.4"
 KEPT_PACKAGES = ("numpy", "torch", "torchvision")
 """Never replaced, because the image's other libraries were built for them."""
 CONSTRAINTS = "kept-packages.txt"
@@ -39,8 +40,16 @@ NEEDS_PYTHON = "ImageNeedsPython"
 NEEDS_OTHER_PYTHON = "ImageNeedsOtherPython"
 NEEDS_GLIBC = "ImageNeedsGlibc"
 NEEDS_NUMPY = "ImageNeedsNumPy"
+NEEDS_NEWER_TORCH = "ImageNeedsNewerPyTorch"
 NEEDS_OTHER_PACKAGES = "ImageNeedsOtherPackages"
-IMAGE_REASONS = (NEEDS_PYTHON, NEEDS_OTHER_PYTHON, NEEDS_GLIBC, NEEDS_NUMPY, NEEDS_OTHER_PACKAGES)
+IMAGE_REASONS = (
+    NEEDS_PYTHON,
+    NEEDS_OTHER_PYTHON,
+    NEEDS_GLIBC,
+    NEEDS_NUMPY,
+    NEEDS_NEWER_TORCH,
+    NEEDS_OTHER_PACKAGES,
+)
 """Why FedCore cannot run in an image. ``kubectl get`` shows them."""
 SUPPORTED_PYTHONS = f"Python {PYTHONS[0]} to {PYTHONS[-1]}"
 
@@ -64,7 +73,7 @@ def main(command: "list[str]") -> "NoReturn":
     """Check the image, add FedCore to it, and replace this process by ``fedcore COMMAND``."""
     exit_on_sigterm()
     _check_platform()
-    _check_numpy()
+    _check_libraries()
 
     wheels = Path(__file__).with_name("wheels")
     python = Path(sys.executable)
@@ -95,7 +104,7 @@ def _check_platform() -> None:
         fail(NEEDS_GLIBC, f"FedCore needs glibc {OLDEST_GLIBC} or newer, but the image has {found}")
 
 
-def _check_numpy() -> None:
+def _check_libraries() -> None:
     numpy = _installed_version("numpy")
     if _release(numpy) < _release(OLDEST_NUMPY):
         found = f"NumPy {numpy}" if numpy else "no NumPy"
@@ -104,6 +113,11 @@ def _check_numpy() -> None:
             f"{sys.executable}"
         )
         fail(NEEDS_NUMPY, message)
+
+    torch = _installed_version("torch")
+    if torch and _release(torch) < _release(OLDEST_TORCH):
+        message = f"FedCore needs PyTorch {OLDEST_TORCH} or newer, but the image has {torch}"
+        fail(NEEDS_NEWER_TORCH, message)
 
 
 def _glibc_version() -> str:

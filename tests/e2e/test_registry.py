@@ -178,33 +178,20 @@ def test_nodes_pull_by_digest_and_a_job_runs_on_it(pushed, operator, local_clust
 def test_a_project_of_ones_own_becomes_a_worker(
     pushed, operator, local_cluster, namespace, tmp_path
 ):
-    """`fedcore init`, its Dockerfile on the worker's image, a push, `kubectl apply`: with what it
-    says of further packages switched on.
-    """
+    """`fedcore init`, the guide's Dockerfile on the worker's image, a push, `kubectl apply`."""
     subprocess.run(
         [sys.executable, "-m", "fedcore.cli.main", "init", "fitted", "-tnumpy", "-C", tmp_path],
         check=True,
         timeout=HANG_SECONDS,
     )
-    dockerfile = tmp_path / "fitted/Dockerfile"
-    text = dockerfile.read_text()
-    assert "# RUN python -m ensurepip && python -m pip install" in text
-    # Nothing is fetched: that pip is there and may write is what counts.
-    text = re.sub(r"^# (USER .*)$", r"\1", text, flags=re.MULTILINE)
-    dockerfile.write_text(
-        re.sub(
-            r"^# (RUN .*) install .*$",
-            r"\1 check && touch /opt/fedcore/written",
-            text,
-            flags=re.MULTILINE,
-        )
-    )
+    guide = (REPOSITORY / "docs/guides/images.md").read_text()
+    (steps,) = re.findall(r"```dockerfile\nFROM \S+\n(.*?)```", guide, re.DOTALL)
+    (tmp_path / "fitted/Dockerfile").write_text(f"FROM {pushed.reference('worker-numpy')}\n{steps}")
     image = f"{pushed.registry.address}/team/fitted:1"
     with images.storage() as buildah:
         options = [
             "--isolation=chroot",
             "--tls-verify=false",
-            f"--build-arg=BASE_IMAGE={pushed.reference('worker-numpy')}",
             f"--tag={image}",
         ]
         commands.run([*buildah, "build", *options, tmp_path / "fitted"])

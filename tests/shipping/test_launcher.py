@@ -48,6 +48,32 @@ def test_another_or_an_old_c_library_is_refused(confstr, found, monkeypatch, tmp
     assert found in report["message"][:WORKER_EXIT_CHARS]
 
 
+@pytest.mark.parametrize(
+    ("package", "version", "reason"),
+    [
+        ("numpy", "1.23.5", "ImageNeedsNumPy"),
+        ("numpy", "1.24.0", None),
+        ("torch", "2.3.1+cu121", "ImageNeedsNewerPyTorch"),
+        ("torch", "2.4.0a0+f70bd71a48.nv24.6", None),
+        ("torch", "2.10.0", None),
+    ],
+)
+def test_old_libraries_are_refused_by_name(package, version, reason, monkeypatch, tmp_path):
+    metadata = tmp_path / f"{package}-1.dist-info/METADATA"
+    metadata.parent.mkdir()
+    metadata.write_text(f"Name: {package}\nVersion: {version}\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("FEDCORE_TERMINATION_FILE", str(tmp_path / "end"))
+    if reason is None:
+        launcher._check_libraries()
+        return
+    with pytest.raises(SystemExit):
+        launcher._check_libraries()
+    report = json.loads((tmp_path / "end").read_text())
+    assert report["reason"] == reason
+    assert version in report["message"]
+
+
 def test_a_cache_stays_only_if_it_can_be_used(monkeypatch, tmp_path):
     (tmp_path / "file").touch()
     monkeypatch.setattr(os, "environ", {"HF_HOME": str(tmp_path / "new/hub")})

@@ -198,7 +198,8 @@ class Workers(Model):
     evaluates ``task.initialWeights``.
     """
     image: Image | None = None
-    """Container image of the workers. If unset, the image in the job's profile is used."""
+    """Container image of the workers. It needs Python and NumPy, and FedCore is added to it. If
+    unset, the image in the job's profile is used."""
     resources: dict[str, Any] | None = None
     """Resource requests and limits of each worker's container, such as ``{limits:
     {nvidia.com/gpu: 1}}`` (Kubernetes only). For each resource, they take precedence over the
