@@ -8,6 +8,7 @@ from typing import get_args
 
 from fedcore.protocol import events
 from fedcore.protocol.caveats import CaveatKind
+from fedcore.protocol.lineage import Lineage
 from fedcore.protocol.reasons import Outcome, Phase, Result
 
 START = datetime(2026, 11, 24, 9, 11, 3, tzinfo=UTC)
@@ -27,6 +28,7 @@ _DEFAULTS = {
     Result: "accepted",
     Phase: "Succeeded",
     CaveatKind: "saved_local",
+    Lineage: Lineage.empty(complete=True),
 }
 
 
