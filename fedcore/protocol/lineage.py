@@ -33,12 +33,12 @@ class Lineage(BaseModel):
     runs: int = Field(ge=0)
     complete: bool
     """False if the first of them started from a file whose cost is unknown."""
-    spent: tuple[NoisyRounds, ...] = Field(max_length=_MAX_KINDS)
+    spent: list[NoisyRounds] = Field(max_length=_MAX_KINDS)
 
     @classmethod
     def empty(cls, *, complete: bool) -> Self:
         """Return a lineage without runs."""
-        return cls(runs=0, complete=complete, spent=())
+        return cls(runs=0, complete=complete, spent=[])
 
     @classmethod
     def of_start_file(cls, record: str) -> Self:
@@ -55,8 +55,8 @@ class Lineage(BaseModel):
         rounds_by_kind = Counter({(sampling_rate, noise_multiplier): rounds})
         for earlier in self.spent:
             rounds_by_kind[earlier.sampling_rate, earlier.noise_multiplier] += earlier.rounds
-        spent = tuple(
+        spent = [
             NoisyRounds(sampling_rate=rate, noise_multiplier=noise, rounds=total)
             for (rate, noise), total in sorted(rounds_by_kind.items())
-        )
+        ]
         return type(self)(runs=self.runs + 1, complete=self.complete, spent=spent)

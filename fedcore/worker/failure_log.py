@@ -14,19 +14,12 @@ import select
 import sys
 import threading
 import time
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from multiprocessing import Pipe
 from typing import TYPE_CHECKING
 
 from fedcore._util.process.log import log_event
 from fedcore._util.text import one_line
-from fedcore.client.transport.errors import (
-    CaFileError,
-    HttpStatusError,
-    TransientError,
-    WrongCoordinatorError,
-)
-from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import MAX_LOG_BYTES
 
 if TYPE_CHECKING:
@@ -39,7 +32,6 @@ _STDOUT_AND_STDERR = (1, 2)
 _PIPE_BYTES = 2**20
 """One read of this size empties a pipe."""
 _MAX_ERROR_CHARS = 2000
-_ANSWER_SECONDS = 10.0
 _PAUSE_SECONDS = 1.0
 _PATIENCE_SECONDS = 60.0
 """How long to wait for the coordinator. Its pod may start later than that of a worker."""
@@ -65,6 +57,8 @@ class FailureLog:
 
     def send_after_failure(self, status: ExitStatus, stopping: threading.Event) -> None:
         """Send the log, with the error as its last line. ``stopping`` ends the retries."""
+        from fedcore.worker.session import send_log  # the watchdog starts without NumPy
+
         for stream in (sys.stdout, sys.stderr):
             with suppress(OSError, ValueError):  # the task may have closed it
                 stream.flush()
@@ -72,13 +66,13 @@ class FailureLog:
         tail = self._worker_end.recv_bytes()
         error = one_line(status.message_with_detail)[:_MAX_ERROR_CHARS]
         log = (tail.rstrip() + f"\nerror: {error}\n".encode()).lstrip()
-        if self._try_to_send(log):
+        if send_log(self._options, log):
             return
 
         log_event("waiting_to_send_log", max_s=round(_PATIENCE_SECONDS), error=error)
         deadline = time.monotonic() + _PATIENCE_SECONDS
         while time.monotonic() < deadline and not stopping.wait(_PAUSE_SECONDS):
-            if self._try_to_send(log):
+            if send_log(self._options, log):
                 return
         log_event("log_not_kept", at="warning", error="the coordinator does not respond")
 
@@ -100,7 +94,9 @@ class FailureLog:
     def send_after_death(self) -> None:
         """Make one attempt to send the log, unless the worker has seen to that."""
         if not self._was_handed_over:
-            self._try_to_send(bytes(self._tail))
+            from fedcore.worker.session import send_log
+
+            send_log(self._options, bytes(self._tail))
 
     def _relay(self, stop: int) -> None:
         readers = [reader for reader, _writer in self._pipes.values()]
@@ -127,29 +123,3 @@ class FailureLog:
             # A closed stream must not stop a worker.
             with suppress(OSError), open(stream, "wb", closefd=False) as file:
                 file.write(output)
-
-    # -- in both -----------------------------------------------------------------------------------
-
-    def _try_to_send(self, log: bytes) -> bool:
-        """Send a log with the worker's token. Return False if a retry may help."""
-        from fedcore.client.transport.http import HttpClient  # the watchdog rarely needs it
-
-        options = self._options
-        assert options.token_file is not None
-        client = HttpClient(options.coordinator, options.ca_file, pinned=options.fingerprint)
-        try:
-            with closing(client):
-                token = options.token_file.read_text(encoding="utf-8").strip()
-                parameters = (token, log[-MAX_LOG_BYTES:])
-                client.call("fedcore.keep_log", parameters, answer_seconds=_ANSWER_SECONDS)
-        except TransientError:
-            return False
-        except (
-            CaFileError,
-            HttpStatusError,
-            OSError,
-            RpcFaultError,
-            WrongCoordinatorError,
-        ) as error:
-            log_event("log_not_kept", at="warning", error=str(error))
-        return True

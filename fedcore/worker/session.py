@@ -12,6 +12,7 @@ from __future__ import annotations
 import threading
 import time
 import uuid
+from contextlib import closing
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
@@ -35,6 +36,7 @@ from fedcore.protocol.cohort import SUM_FORMAT
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import (
     COMPRESSION_HEADER,
+    MAX_LOG_BYTES,
     MAX_WAIT_SECONDS,
     NEXT_HEADER,
     PROTOCOL,
@@ -81,6 +83,7 @@ T = TypeVar("T")
 Reply = TypeVar("Reply", bound=Message)
 
 _LEAVE_SECONDS = 5.0
+_LOG_SECONDS = 10.0
 _PLACE_POLL_SECONDS = 1.0
 _MIN_POLL_SECONDS = 0.1
 """Minimum interval between polls that return no order, however quickly the coordinator responds."""
@@ -613,6 +616,26 @@ class Session:
 
     def _poll_seconds(self) -> float:
         return min(self.welcome.heartbeat_seconds, MAX_WAIT_SECONDS)
+
+
+def send_log(options: WorkerOptions, log: bytes) -> bool:
+    """Send the end of a failed worker's log with its token. Return False if a retry may help.
+
+    This is the only call without a session and a gate, so a worker that has demands never makes it.
+    """
+    assert options.may_send_log
+    assert options.token_file is not None
+    client = HttpClient(options.coordinator, options.ca_file, pinned=options.fingerprint)
+    try:
+        with closing(client):
+            token = options.token_file.read_text(encoding="utf-8").strip()
+            params = (token, log[-MAX_LOG_BYTES:])
+            client.call("fedcore.keep_log", params, answer_seconds=_LOG_SECONDS)
+    except TransientError:
+        return False
+    except (CaFileError, HttpStatusError, OSError, RpcFaultError, WrongCoordinatorError) as error:
+        log_event("log_not_kept", at="warning", error=str(error))
+    return True
 
 
 def _describe_refused_site(options: WorkerOptions) -> str:

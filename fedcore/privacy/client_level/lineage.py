@@ -24,23 +24,20 @@ def compute_total_epsilon(earlier: Lineage, run: Iterable[GaussianSteps], delta:
     AccountingError
         The accountant is not installed.
     """
-    history = [*_list_steps(earlier), *run]
-    if earlier.spent and _is_too_costly(earlier, delta):
-        return compute_renyi_epsilon(history, delta)
-    return compute_epsilon(history, delta)
-
-
-@lru_cache(maxsize=1)  # each round asks
-def _is_too_costly(earlier: Lineage, delta: float) -> bool:
-    return compute_renyi_epsilon(_list_steps(earlier), delta) > _MAX_TIGHT_EPSILON
-
-
-def _list_steps(lineage: Lineage) -> list[GaussianSteps]:
-    return [
+    earlier_steps = tuple(
         GaussianSteps(
             sampling_rate=kind.sampling_rate,
             noise_multiplier=kind.noise_multiplier,
             steps=kind.rounds,
         )
-        for kind in lineage.spent
-    ]
+        for kind in earlier.spent
+    )
+    history = [*earlier_steps, *run]
+    if earlier_steps and _is_too_costly(earlier_steps, delta):
+        return compute_renyi_epsilon(history, delta)
+    return compute_epsilon(history, delta)
+
+
+@lru_cache(maxsize=1)  # each round asks
+def _is_too_costly(history: tuple[GaussianSteps, ...], delta: float) -> bool:
+    return compute_renyi_epsilon(history, delta) > _MAX_TIGHT_EPSILON
