@@ -33,8 +33,6 @@ _PIPE_BYTES = 2**20
 """One read of this size empties a pipe."""
 _MAX_ERROR_CHARS = 2000
 _PAUSE_SECONDS = 1.0
-_PATIENCE_SECONDS = 60.0
-"""How long to wait for the coordinator. Its pod may start later than that of a worker."""
 
 
 class FailureLog:
@@ -69,8 +67,10 @@ class FailureLog:
         if send_log(self._options, log):
             return
 
-        log_event("waiting_to_send_log", max_s=round(_PATIENCE_SECONDS), error=error)
-        deadline = time.monotonic() + _PATIENCE_SECONDS
+        # The coordinator's pod may start minutes later than this one. Wait as a healthy worker does.
+        patience = self._options.unreachable_seconds
+        log_event("waiting_to_send_log", max_s=round(patience), error=error)
+        deadline = time.monotonic() + patience
         while time.monotonic() < deadline and not stopping.wait(_PAUSE_SECONDS):
             if send_log(self._options, log):
                 return

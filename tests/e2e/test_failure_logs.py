@@ -158,7 +158,7 @@ def test_the_status_keeps_why_the_requirements_are_not_met(fedjob):
     submit(fedjob, "unmet", IN_ROUND | {"requirements.txt": "numpy<1\n"}, {})
     job = Job(fedjob.cluster, fedjob.namespace, "unmet")
     job.wait_end()
-    job.delete_pod("unmet-worker-0-1")
+    job.delete_pod("worker-0-1")
     assert "cannot install the requirements" in fedjob("why", "unmet")
 
 
