@@ -67,7 +67,7 @@ class FailureLog:
         if send_log(self._options, log):
             return
 
-        # The coordinator's pod may start minutes later than this one. Wait as a healthy worker does.
+        # The coordinator's pod may start minutes after this one. Wait as a healthy worker does.
         patience = self._options.unreachable_seconds
         log_event("waiting_to_send_log", max_s=round(patience), error=error)
         deadline = time.monotonic() + patience

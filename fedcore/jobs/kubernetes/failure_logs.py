@@ -5,11 +5,13 @@ That may take a pod which mounts the job's claim, so it is done only if such a l
 
 from __future__ import annotations
 
+from http import HTTPStatus
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 from fedcore.jobs.errors import JobError
+from fedcore.jobs.kubernetes.errors import ApiError
 from fedcore.jobs.kubernetes.fetch import READER_CONTAINER, fetch, reader_pod
 from fedcore.jobs.kubernetes.run_copy import is_volume_free, running_coordinator
 from fedcore.protocol.reasons import EndReason
@@ -108,7 +110,8 @@ def _fetch_logs(source: JobSource, snapshot: Snapshot) -> dict[WorkerAttempt, li
         try:
             if coordinator is not None:
                 fetch(source.kubectl, coordinator.name, coordinator.role, [FAILURE_LOGS], folder)
-            elif snapshot.claim and is_volume_free(snapshot):
+            elif snapshot.claim and is_volume_free(snapshot) and _may_mount(source, snapshot.claim):
+                source.messenger.say(f"note: reading logs from claim {snapshot.claim}")
                 with reader_pod(source, snapshot) as reader:
                     fetch(source.kubectl, reader, READER_CONTAINER, [FAILURE_LOGS], folder)
             elif snapshot.url:
@@ -116,6 +119,16 @@ def _fetch_logs(source: JobSource, snapshot: Snapshot) -> dict[WorkerAttempt, li
         except JobError as error:
             source.messenger.say(f"warning: the logs of deleted pods cannot be read: {error}")
         return read_failure_logs(folder)
+
+
+def _may_mount(source: JobSource, name: str) -> bool:
+    """Return False if a pod would wait for this claim in vain."""
+    try:
+        claim = source.kubectl.http.get(f"{source.core_path}/persistentvolumeclaims/{name}")
+    except ApiError as error:
+        return error.code != HTTPStatus.NOT_FOUND  # not everyone may read claims
+    is_bound = claim.get("status", {}).get("phase") == "Bound"
+    return is_bound and "deletionTimestamp" not in claim["metadata"]
 
 
 def _download(snapshot: Snapshot, folder: Path) -> None:
