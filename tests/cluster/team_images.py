@@ -4,6 +4,7 @@ from tests.cluster.images import CONDA, HAPROXY, PYTHON, TORCH, Base
 
 _LIBRARIES = ("libstdc++6", "ca-certificates")
 _OPENBLAS = "libblas=*=*openblas"
+_PYTHON_3_13 = f"{CONDA}/lib/python3.13"
 
 CONDA_TORCH = TORCH
 """Python 3.12 and PyTorch 2.13 in conda."""
@@ -13,17 +14,18 @@ VENV_WITHOUT_PIP = Base(
     ("python=3.13", "pytorch-cpu=2.7", "torchvision", _OPENBLAS),
     commands=(
         f'chroot "$1" {CONDA}/bin/python -m venv --without-pip /opt/venv',
-        f'mv "$1"{CONDA}/lib/python3.13/site-packages/* "$1"/opt/venv/lib/python3.13/site-packages',
-        'rm -r "$1"/opt/venv/lib/python3.13/site-packages/pip*',
-        f'rm -r "$1"{CONDA}/lib/python3.13/ensurepip',
+        f'rm -r "$1"{_PYTHON_3_13}/ensurepip "$1"{_PYTHON_3_13}/site-packages/pip*',
+        f'chroot "$1" sh -c "ln -s {_PYTHON_3_13}/site-packages/* /opt/venv/lib/*/site-packages"',
     ),
     variables=(
         "PATH=/opt/venv/bin:/usr/bin:/bin",
-        f"LD_LIBRARY_PATH={CONDA}/lib",
         "TORCH_HOME=/root/.cache/torch",
     ),
 )
-"""Python 3.13 and PyTorch 2.7. Its cache is in a folder that only root can use."""
+"""Python 3.13 and PyTorch 2.7. Its cache is in a folder that only root can use.
+
+The packages are links to conda's, because PyPI's PyTorch has 6 GB.
+"""
 
 OLD_PACKAGES = Base(
     _LIBRARIES,

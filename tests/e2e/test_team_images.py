@@ -168,7 +168,7 @@ def test_an_unfit_image_ends_the_job_and_is_told_what_it_needs(
     assert status.workers.restarts == 0
     assert reason in job.kubectl("get", "fj")
     assert f"FedCore needs {needed}" in job.kubectl("describe", "fj")
-    assert "set workers.image" in " ".join(fedjob("why", "unfit").split())
+    assert "Set workers.image" in " ".join(fedjob("why", "unfit").split())
 
 
 def test_a_strategy_runs_in_the_teams_image(local_cluster, namespace):
