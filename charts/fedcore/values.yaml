@@ -56,8 +56,13 @@ dns:
 profiles:
   default:
     bucket: ""                     # s3://BUCKET/PREFIX, with a folder for each namespace. Empty: each job gets a volume
-    checkpointVolume: {size: 5Gi, storageClass: ""}   # an empty storageClass means the cluster's default
-    scratchSize: 20Gi              # size limit of emptyDir volumes, such as /tmp; a pod that writes more is evicted
+    checkpointVolume:              # for a job's checkpoints and model
+      size: 5Gi                    # with a bucket, the coordinator requests this much of its node's disk instead
+      storageClass: ""             # empty: the cluster's default
+      whenDeleted: Retain          # Delete: the claim and the model on it are deleted with their job
+    stateVolume: {size: "", storageClass: ""}   # a volume for each worker's state. Without a size, only jobs that ask for one get it
+    ttlSecondsAfterFinished: null  # time after its end at which a job is deleted, unless it sets its own. null: it is kept
+    scratchSize: 20Gi              # size limit of emptyDir volumes, such as /tmp, unless a job asks for more ephemeral-storage; a pod that writes more is evicted
     coordinator:
       image: {repository: fedcore-coordinator, tag: "", digest: "", pullPolicy: IfNotPresent}
       resources: {requests: {cpu: 100m, memory: 256Mi}}

@@ -456,7 +456,7 @@ class Api:
         runtime.partial_uploads.drop(identity.worker)  # a worker has one upload at a time
 
         if identity.round == _INITIAL_ROUND:
-            formats = initial_formats(spec, runtime.free_disk_bytes())
+            formats = initial_formats(spec, runtime.measure_room())
         else:
             formats = runtime.aggregator.plan.formats
         reply_format = formats.get(identity.compression)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import math
 import os
-import shutil
 from contextlib import nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -20,7 +19,7 @@ from fedcore.coordinator.aggregator import Aggregator, CheckpointResult
 from fedcore.coordinator.assembly import model_selection, workers_with_state
 from fedcore.coordinator.errors import StrategyFailedError
 from fedcore.coordinator.input_files import copy_with_layout, merge_layouts
-from fedcore.coordinator.storage.room import check_room
+from fedcore.coordinator.storage.room import Room, check_room
 from fedcore.coordinator.storage.spool import PartialUploads, PendingUploads, SpoolFile
 from fedcore.coordinator.strategy import StrategyAggregator
 from fedcore.coordinator.time_left import run_seconds_left
@@ -363,20 +362,20 @@ class Runtime:
         layout = layout.with_totals(state.get(TOTALS, ""))
         return await self.aggregator.adopt(await self._with_layout(source, layout), state)
 
-    def free_disk_bytes(self) -> int:
+    def measure_room(self) -> Room:
         """Return the free space of the run directory."""
-        return shutil.disk_usage(self.spool.folder.parent).free
+        return Room.of(self.spool.folder.parent)
 
     def _check_room(self, upload: Upload | None) -> None:
         """Raise like `check_room` if the initial model needs more disk or memory than there is."""
         model = self._start_file or upload
         if model is None:
             return  # a strategy creates the model, so its size is not known yet
-        free_bytes = self.free_disk_bytes()
+        room = self.measure_room()
         # Count this upload's file as free: later uploads reuse it, and the estimate includes them.
         if upload is not None and isinstance(upload.file, SpoolFile):
-            free_bytes += upload.size_bytes
-        check_room(self._scheme, model.checked.layout, free_bytes)
+            room = room._replace(free_bytes=room.free_bytes + upload.size_bytes)
+        check_room(self._scheme, model.checked.layout, room)
 
     async def _with_layout(self, source: Upload, layout: Layout) -> Upload:
         """Return ``source`` if it has this order, roles and totals, or else a copy that has."""

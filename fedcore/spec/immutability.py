@@ -8,6 +8,7 @@ from pydantic.alias_generators import to_camel
 
 from fedcore.spec.compatibility import SECURE_CEL
 from fedcore.spec.rules import root_rule
+from fedcore.spec.sections.coordinator import CheckpointSpec
 from fedcore.spec.sections.task import CHANGEABLE_TASK_FIELDS, TaskSpec
 
 if TYPE_CHECKING:
@@ -41,7 +42,12 @@ _IMMUTABLE = (
         for name in TaskSpec.model_fields
         if name not in CHANGEABLE_TASK_FIELDS
     ),
-    "spec.coordinator.checkpoint",
+    # The storage of a run is fixed. How many checkpoints it keeps changes like the `POD_FIELDS`.
+    *(
+        f"spec.coordinator.checkpoint.{to_camel(name)}"
+        for name in CheckpointSpec.model_fields
+        if name != "keep"
+    ),
     "spec.workers.stateClaimTemplate",
     "spec.workers.stateClaimName",
     "spec.security",

@@ -211,8 +211,8 @@ class Spec(Model):
     """Limit on the time for which the job runs. That time adds up across stops and preemptions, and
     is reset when a job that has ended is continued."""
     ttl_seconds_after_finished: int | None = Field(None, ge=0, le=YEAR_SECONDS)
-    """Time after the job ends at which the FederatedJob is deleted. If unset, it is kept. The
-    checkpoint volume is kept by default."""
+    """Time after the job ends at which the FederatedJob is deleted. If unset, the job's profile
+    decides, and by default keeps it. The checkpoint volume is kept by default."""
     clean_pod_policy: Literal["Running", "All", "None"] = "Running"
     """Pods to delete when the job has ended: those that are still running, all, or none."""
     metrics: MetricsSpec = MetricsSpec()

@@ -6,12 +6,13 @@ Everything else that may be wrong with a pod is left to the chart's rules and th
 from __future__ import annotations
 
 import difflib
-import re
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore.protocol.conflicts import SCAFFOLD
 from fedcore.spec.field_schema import show_field
+from fedcore.spec.indexes import format_indexes, parse_indexes
+from fedcore.spec.quantities import parse_quantity
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -28,6 +29,8 @@ _COMMON_ENV = (
     "FEDCORE_TERMINATION_FILE",
     "FEDCORE_METRICS_HOST",
     "FEDCORE_INSECURE",
+    "FEDCORE_VOLUME_LIMITS",
+    "FEDCORE_STORAGE_LIMIT",
 )
 COORDINATOR_ENV = (
     *_COMMON_ENV,
@@ -80,9 +83,6 @@ POD_SPEC_FIELDS = (
 """The fields of a pod's spec that jobs commonly set. The API server knows the others."""
 _MISSPELLED_SIMILARITY = 0.9
 """Above that of any two real fields, such as serviceAccount and serviceAccountName."""
-_QUANTITY = re.compile(
-    r"[-+]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[KMGTPE]i|[numkMGTPE]|[eE][-+]?[0-9]+)?"
-)
 
 
 class PodProblem(NamedTuple):
@@ -125,7 +125,7 @@ def find_lost_state(spec: Spec) -> list[PodProblem]:
     workers = spec.workers
     has_state_claim = workers.state_claim_template is not None or workers.state_claim_name
     workers_forget = workers.own_slots and not has_state_claim
-    remedy = "set workers.stateClaimTemplate or stateClaimName"
+    remedy = "set workers.stateClaimTemplate or stateClaimName, or use a profile with a stateVolume"
     problems = []
 
     # A privacy ledger must outlive the pod that writes it.
@@ -142,6 +142,21 @@ def find_lost_state(spec: Spec) -> list[PodProblem]:
         message = f"a new pod would forget SCAFFOLD's control variates; {remedy}"
         problems.append(PodProblem(("spec", "strategy"), message))
     return problems
+
+
+def describe_uncovered_workers(spec: Spec) -> str:
+    """Say which workers ``workers.data`` leaves out although it mounts data; empty if none."""
+    workers = spec.workers
+    # Entries without a volume only place some workers, or give them other resources.
+    if all(entry.mount_path is None for entry in workers.data):
+        return ""
+    uncovered = set(workers.own_slots)
+    for entry in workers.data:
+        uncovered -= parse_indexes(entry.indexes)
+    if not uncovered:
+        return ""
+    noun = "index" if len(uncovered) == 1 else "indexes"
+    return f"no entry of spec.workers.data covers the {noun} {format_indexes(uncovered)}"
 
 
 def _check_pod(
@@ -244,7 +259,7 @@ def _check_amounts(amounts: Any, path: FieldPath) -> Iterator[PodProblem]:
         if not is_known and "/" not in name:
             message = "unknown resource; choose cpu, memory, or a device such as nvidia.com/gpu"
             yield PodProblem((*path, name), message)
-        elif not _QUANTITY.fullmatch(str(amount).strip()):
+        elif parse_quantity(amount) is None:
             message = f'"{amount}" is not a Kubernetes quantity; write one such as 2, 500m or 4Gi'
             yield PodProblem((*path, name), message)
 

@@ -90,6 +90,19 @@ class Images(StatusModel):
     """Image of the workers."""
 
 
+class ProfileDefaults(StatusModel):
+    """Defaults that the job's profile had when the job started. Later changes of the profile do not
+    affect them.
+    """
+
+    state_volume_size: Word = ""
+    """Size of each worker's state volume. If empty, workers have one only if the job asks."""
+    state_storage_class: Annotated[str, Field(max_length=253)] = ""
+    """StorageClass of these volumes. If empty, the cluster's default."""
+    ttl_seconds_after_finished: Count | None = None
+    """Time after its end at which the job is deleted, unless its spec has one."""
+
+
 class LastExit(StatusModel):
     """How an attempt ended."""
 
@@ -603,6 +616,8 @@ class Status(StatusModel):
     checkpoint_url: Annotated[str, Field(max_length=400)] | None = None
     """Location of the run in object storage, from the job or its profile. It is set when the job
     starts, unless the job has none."""
+    profile_defaults: ProfileDefaults | None = None
+    """Defaults that the job's profile had when the job started. Unset if it had none."""
     reader: Annotated[str, Field(max_length=2**20)] | None = None
     """Labels, placement and resources of the pod with which a client reads the claim, as JSON."""
     gang_scheduler: ObjectName | None = None

@@ -34,7 +34,7 @@ def test_by_default_weights_that_would_fill_the_disk_fail_the_job_before_they_ar
     eventually(lambda: workers[0].coordinator.events("run_finished"))
     message = workers[0].coordinator.events("run_finished")[0]["message"]
     assert f"{length} bytes; the coordinator needs disk space for at least" in message
-    assert "volumeClaimTemplate" in message
+    assert "free some space" in message
 
 
 @pytest.mark.parametrize("workers", [len(BODY)], indirect=True)

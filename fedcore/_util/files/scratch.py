@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import mmap
 import os
-import shutil
 import tempfile
 from contextlib import ExitStack, suppress
 from typing import IO, TYPE_CHECKING, TypeAlias
+
+from fedcore._util.files import disk_space
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -113,7 +114,7 @@ def allocate_in_file(size_bytes: int, path: Path) -> FileBuffer | None:
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         path.unlink(missing_ok=True)
-        if size_bytes > shutil.disk_usage(path.parent).free / 2:
+        if size_bytes > disk_space.free_bytes(path.parent) / 2:
             return None
         with path.open("w+b") as file:
             reserve_space(file, size_bytes)

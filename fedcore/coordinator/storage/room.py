@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import psutil
 
+from fedcore._util.files import disk_space
 from fedcore.aggregation.codecs.quantization import packed_size
 from fedcore.aggregation.tensors.errors import InvalidResultError
 from fedcore.coordinator.aggregator import MAX_WAITING_UPDATES, SUM_MEMORY_BYTES
@@ -23,9 +24,17 @@ if TYPE_CHECKING:
     from fedcore.coordinator.schemes.scheme import Scheme
     from fedcore.spec import Spec
 
-_DISK_REMEDY = (
-    "free some space, enlarge the volume (spec.coordinator.checkpoint.volumeClaimTemplate), or "
-    "lower spec.coordinator.checkpoint.keep"
+DISK_REMEDY = (
+    "free some space, enlarge the volume (on a cluster, expand its claim), or lower "
+    "spec.coordinator.checkpoint.keep"
+)
+EPHEMERAL_STORAGE_REMEDY = (
+    "raise ephemeral-storage in the resources of spec.coordinator.template, or lower "
+    "spec.coordinator.checkpoint.keep"
+)
+MEMORY_REMEDY = (
+    "raise the limit in spec.coordinator.template, or start a new job with "
+    "spec.aggregation.serverOptimizer instead"
 )
 _MODELS_FOR_STRATEGY = 2
 """The coordinator holds at least the aggregate for a strategy, and its answer."""
@@ -37,6 +46,23 @@ class NoRoomError(OSError):
     """The run directory would fill up during the job."""
 
 
+class Room(NamedTuple):
+    """The free space of a run directory, and how to get more."""
+
+    free_bytes: int
+    remedy: str = DISK_REMEDY
+
+    @classmethod
+    def of(cls, run_dir: Path) -> Room:
+        """Measure the free space of a run directory."""
+        is_in_pod = disk_space.is_ephemeral_storage(run_dir)
+        remedy = EPHEMERAL_STORAGE_REMEDY if is_in_pod else DISK_REMEDY
+        return cls(disk_space.free_bytes(run_dir), remedy)
+
+    def __str__(self) -> str:
+        return f"only {_size(self.free_bytes)} are free; {self.remedy}"
+
+
 class DiskNeeds(NamedTuple):
     """The bytes that the run directory of a job takes at its peak, apart from its logs."""
 
@@ -45,23 +71,23 @@ class DiskNeeds(NamedTuple):
     sums: int
 
 
-def check_room(scheme: Scheme, layout: Layout, free_bytes: int) -> None:
+def check_room(scheme: Scheme, layout: Layout, room: Room) -> None:
     """Raise an error unless the coordinator can run a job whose model has this layout.
 
     Raises
     ------
     NoRoomError
-        It needs more disk space than ``free_bytes``.
+        It needs more disk space than is free.
     InvalidResultError
         It has a strategy, and needs more memory than there is.
     """
     model = f"a model of {_size(layout.file_bytes)}"
     needs = estimate_disk(scheme, layout)
-    if sum(needs) > free_bytes:
+    if sum(needs) > room.free_bytes:
         parts = [f"{_size(size)} for {use}" for use, size in needs._asdict().items() if size]
         raise NoRoomError(
             f"{model} needs {_size(sum(needs))} of disk space at the coordinator "
-            f"({', '.join(parts)}), but only {_size(free_bytes)} are free; {_DISK_REMEDY}"
+            f"({', '.join(parts)}), but {room}"
         )
 
     if scheme.spec.strategy is None:
@@ -70,21 +96,19 @@ def check_room(scheme: Scheme, layout: Layout, free_bytes: int) -> None:
     if needed_memory > memory_limit():
         raise InvalidResultError(
             f"with a strategy, {model} needs over {_size(needed_memory)} of memory at the "
-            f"coordinator, which has {_size(memory_limit())}; raise the limit in "
-            "spec.coordinator.template, or use spec.aggregation.serverOptimizer instead"
+            f"coordinator, which has {_size(memory_limit())}; {MEMORY_REMEDY}"
         )
 
 
-def initial_formats(spec: Spec, free_bytes: int) -> Mapping[str, ReplyFormat]:
+def initial_formats(spec: Spec, room: Room) -> Mapping[str, ReplyFormat]:
     """Return the formats of the initial weights, which arrive before any round has a plan.
 
     They may not be so large that the disk would lack room for them and for the checkpoints.
     """
     copies = _count_checkpoints(spec) + 1
-    max_bytes = min(free_bytes // copies, MAX_MODEL_BYTES)
+    max_bytes = min(room.free_bytes // copies, MAX_MODEL_BYTES)
     limit_text = (
-        f"the coordinator needs disk space for at least {copies} copies of the model, but only "
-        f"{_size(free_bytes)} are free; {_DISK_REMEDY}"
+        f"the coordinator needs disk space for at least {copies} copies of the model, but {room}"
     )
     own_limit = spec.workers.max_initial_bytes
     if own_limit is not None and own_limit <= max_bytes:

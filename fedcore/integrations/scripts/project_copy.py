@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from fedcore._util.files import disk_space
 from fedcore._util.files.project import is_tool_folder
 from fedcore._util.process.landlock import landlock_version, restrict_writes
 from fedcore.integrations.scripts.checks.saved_models import file_stamp
@@ -62,7 +63,7 @@ def copy_project(project: Path, state_dir: Path, data: Path | None) -> Path:
         if not Project(project, ()).is_installed:
             sizes = dict(_list_copied(project, data))
         total_bytes = sum(sizes.values())
-        if total_bytes > _SHARE_OF_DISK * shutil.disk_usage(copy).free:
+        if total_bytes > _SHARE_OF_DISK * disk_space.free_bytes(copy):
             raise TaskSetupError(
                 f"this needs a copy of the project, whose {total_bytes / 1e9:.1f} GB are too "
                 "much for the disk; move the data out of it, and leave a symbolic link"

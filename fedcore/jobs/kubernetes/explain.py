@@ -87,7 +87,7 @@ def explain(snapshot: Snapshot, now: datetime, command: CommandMaker) -> list[Re
         headline,
         *problems,
         *map(Remark, filter(None, facts)),
-        *_placement(snapshot, command),
+        *_pod_changes(snapshot, command),
         *_continuation(snapshot, command),
     ]
 
@@ -141,16 +141,21 @@ def _describe_end(head: str, reason: str, message: str, command: CommandMaker) -
     return Remark(reasoned(head, explanation, reason, message), explanation.advice(command))
 
 
+def _explanation_of(problem: JobProblem) -> Explanation:
+    if problem.role is None:
+        return JOB_PROBLEMS.get(problem.reason, _UNKNOWN)
+    return PROCESS_PROBLEMS.get(problem.reason, Explanation("had a problem"))
+
+
 def _describe_problem(
     problem: JobProblem, status: Status, now: datetime, command: CommandMaker
 ) -> Remark:
     """Put a problem into words: ``worker-1 ran out of memory (OOMKilled, ...) 40 s ago``."""
+    explanation = _explanation_of(problem)
     if problem.role is None:
-        explanation = JOB_PROBLEMS.get(problem.reason, _UNKNOWN)
         sentence = reasoned("", explanation, problem.reason, problem.message)
         return Remark(sentence, explanation.advice(command))
 
-    explanation = PROCESS_PROBLEMS.get(problem.reason, Explanation("had a problem"))
     cause = problem.reason
     if problem.exit_code is not None:
         cause += f", exit code {problem.exit_code}"
@@ -273,15 +278,23 @@ def _results(snapshot: Snapshot, now: datetime, command: CommandMaker) -> Iterat
         yield f"The last attempt failed: {delivery.last_failure}"
 
 
-def _placement(snapshot: Snapshot, command: CommandMaker) -> Iterator[Remark]:
-    """Say how to correct a job whose pods fit on no node."""
+def _pod_changes(snapshot: Snapshot, command: CommandMaker) -> Iterator[Remark]:
+    """Say how to follow advice that changes the pods of a job that runs."""
     status = snapshot.status
-    is_unplaced = any(problem.reason == "Unschedulable" for problem in status.problems)
-    is_active = snapshot.end is None and status.ending is None
-    can_resume = status.resumption is None or status.resumption.reason == "Possible"
-    if is_unplaced and is_active and can_resume:
-        steps = (AdvisedCommand.STOP.advice(command), "then resume it with --set PATH=VALUE")
-        yield Remark("Its placement and requests can change only while it is stopped", steps)
+    if not any(_explanation_of(problem).changes_pods for problem in status.problems):
+        return
+    is_over = snapshot.end is not None or status.ending is not None
+    if is_over or status.start_time is None or status.phase == "Suspended":
+        return
+    # For a change that the operator has worked out, `_continuation` has the whole commands.
+    if any(problem.fix for problem in status.problems):
+        return
+    if status.resumption is not None and status.resumption.reason != "Possible":
+        yield Remark("Its pods cannot change while it runs, so make such a change in a new job")
+        return
+    resume = "then resume it with --set PATH=VALUE or --project FOLDER"
+    steps = (AdvisedCommand.STOP.advice(command), resume)
+    yield Remark("Its pods and its code can change only while it is stopped", steps)
 
 
 def _continuation(snapshot: Snapshot, command: CommandMaker) -> Iterator[Remark]:

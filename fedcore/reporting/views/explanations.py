@@ -2,7 +2,8 @@
 
 There is one table for each subject: `ENDS` for how a job ends, `JOB_PROBLEMS` for what holds up a
 whole job, and `PROCESS_PROBLEMS` for what holds up or ends its processes. A test checks that no
-reason is missing. Advice contains commands only as an `AdvisedCommand`.
+reason is missing. Advice contains commands only as an `AdvisedCommand`. Every other remedy needs an
+entry in tests/support/remedies.py, so that a test can apply it to a job on a cluster.
 """
 
 from __future__ import annotations
@@ -63,11 +64,17 @@ class AdvisedCommand(Enum):
 
 
 class Explanation:
-    """The meaning of a reason, as a sentence fragment, and what to do about it."""
+    """The meaning of a reason, as a sentence fragment, and what to do about it.
 
-    def __init__(self, meaning: str, *steps: str | AdvisedCommand) -> None:
+    ``changes_pods`` says that a step changes the job's pods, which a job that runs refuses.
+    """
+
+    def __init__(
+        self, meaning: str, *steps: str | AdvisedCommand, changes_pods: bool = False
+    ) -> None:
         self.meaning = meaning
         self.steps = steps
+        self.changes_pods = changes_pods
 
     def advice(self, command: CommandMaker, role: str | None = None) -> tuple[str, ...]:
         """Return the instructions for one job. ``role`` is that of the affected processes."""
@@ -114,7 +121,7 @@ ENDS = {
     ),
     "DeadlineExceeded": Explanation(
         "the job ran longer than activeDeadlineSeconds",
-        "increase activeDeadlineSeconds, reduce rounds, or give the workers more CPU",
+        "increase activeDeadlineSeconds, or give the workers more CPU",
     ),
     "UnsupportedAdmission": Explanation(
         "its queue uses a feature of Kueue that FedCore does not support",
@@ -122,7 +129,7 @@ ENDS = {
     ),
     "SiteRefused": Explanation(
         "the study's terms or a site's data do not allow the job",
-        "change the job as the sites' reasons say, or amend the study",
+        "start a new job that meets the sites' conditions, or amend the study",
     ),
     "StartupDeadlineExceeded": Explanation(
         "too few workers were ready within startupDeadlineSeconds",
@@ -143,7 +150,7 @@ ENDS = {
         "the updates of so many workers were rejected for the same reason that no round could "
         "reach the quorum, or one update claimed implausibly many samples",
         "for too many samples, correct the count or set workers.maxSamples; non_finite means that "
-        "training diverged: lower the learning rate, or clip gradients",
+        "training diverged: start a new job with a lower learning rate or clipped gradients",
     ),
     "CoordinatorFailed": Explanation(
         "the coordinator failed more often than coordinator.maxRestarts allows, or stayed "
@@ -208,8 +215,9 @@ JOB_PROBLEMS = {
     ),
     "WaitingForKueue": Explanation(
         "it waits for Kueue to admit it, and has no time limit meanwhile",
-        "wait for other jobs to end; if it needs more than the queue's whole quota, lower "
-        "workers.replicas or the pods' requests",
+        "wait for other jobs to end; if it needs more than the queue's whole quota, lower the "
+        "pods' requests, or start a new job with fewer workers",
+        changes_pods=True,
     ),
     "Inadmissible": Explanation(
         "Kueue cannot admit it, however much quota becomes free",
@@ -224,6 +232,11 @@ JOB_PROBLEMS = {
         "its rounds are long, and its workers keep their checkpoints in their pods",
         "to keep them, start a new job with workers.stateClaimTemplate",
     ),
+    "WorkersWithoutData": Explanation(
+        "some of its workers have no volume with data",
+        "add an entry for them to workers.data; if they need no volume, give it only their indexes",
+        changes_pods=True,
+    ),
     "ChangeRefused": Explanation(
         "its latest change is not accepted, so it keeps the previous settings",
         "undo or correct the change, and apply the job again",
@@ -233,6 +246,7 @@ JOB_PROBLEMS = {
         "it waits until there is room for a quorum of its workers, holds no resources, and has no "
         "time limit meanwhile",
         "wait for other jobs to end, add nodes, or lower quorum.percent or the workers' requests",
+        changes_pods=True,
     ),
     "NoScheduler": Explanation(
         "no scheduler has looked at its pods", "check whether the scheduler is running"
@@ -255,7 +269,9 @@ JOB_PROBLEMS = {
 """By the reason of a problem in the status that names no processes."""
 
 _PREEMPTED = Explanation(
-    "got preempted by a pod with a higher priority", "give the job a priorityClassName"
+    "got preempted by a pod with a higher priority",
+    "give the pods a priorityClassName, in the job's templates or in its profile",
+    changes_pods=True,
 )
 _NOT_STARTED = Explanation("could not be started", "correct the command in the template")
 _SHUTDOWN = Explanation("ran on a node that was shut down")
@@ -266,15 +282,16 @@ PROCESS_PROBLEMS = {
         "cannot be placed on any node",
         "free resources on the nodes, or lower the pods' requests; also check nodeSelector, "
         "tolerations and the zone of their volumes; an autoscaler may only need a minute",
+        changes_pods=True,
     ),
     "SchedulingGated": Explanation(
         "must wait for another controller, for example Kueue", "check that controller's queue"
     ),
     "ImagePullFailed": Explanation(
         "cannot pull the image",
-        "correct workers.image or coordinator.image, which can change while the job is suspended "
-        "or after its end, or give the nodes access to the registry (imagePullSecrets of the "
-        "chart)",
+        "correct workers.image or coordinator.image, or give the nodes access to the registry "
+        "(imagePullSecrets of the chart)",
+        changes_pods=True,
     ),
     "PodCreateFailed": Explanation(
         "cannot be created, because the API server rejects a pod or an object that it needs",
@@ -285,10 +302,12 @@ PROCESS_PROBLEMS = {
     "CreateContainerConfigError": Explanation(
         "cannot start without a ConfigMap or Secret that the template names",
         "create it, and the pod starts automatically; or correct its name",
+        changes_pods=True,
     ),
     "CreateContainerError": Explanation(
         "cannot get a container on the node",
         "correct the command, mounts or devices in the template",
+        changes_pods=True,
     ),
     "RunContainerError": _NOT_STARTED,
     "CrashLoopBackOff": Explanation(
@@ -323,15 +342,21 @@ PROCESS_PROBLEMS = {
     "GaveUp": Explanation("will not be restarted again"),
     # How an attempt ended, according to Kubernetes.
     "OOMKilled": Explanation(
-        "ran out of memory", "give it more memory, or use less, for example with smaller batches"
+        "ran out of memory",
+        "give it more memory, or start a new job that uses less, for example with smaller batches",
+        changes_pods=True,
     ),
     "Error": Explanation("failed", _LOGS),
     "Init:Error": Explanation(
-        "failed in an init container of the template", _LOGS, "correct that container"
+        "failed in an init container of the template",
+        _LOGS,
+        "correct that container",
+        changes_pods=True,
     ),
     "Init:OOMKilled": Explanation(
         "ran out of memory in an init container of the template",
         "raise the memory limit of that container",
+        changes_pods=True,
     ),
     "Completed": Explanation("ended normally"),
     "ContainerCannotRun": _NOT_STARTED,
@@ -339,17 +364,20 @@ PROCESS_PROBLEMS = {
     "Evicted": Explanation(
         "got evicted from a node that ran short of memory or disk space",
         "set resources.requests to what the pod needs, including ephemeral-storage",
+        changes_pods=True,
     ),
     "EmptyDirLimitExceeded": Explanation(
         "wrote more to a temporary volume than its size limit allows",
-        "write less there, or raise emptyDir.sizeLimit of the volume that the message names, in "
-        "workers.template or coordinator.template (the default is the scratchSize of the job's "
-        "profile)",
+        "write less there, or set ephemeral-storage above that limit in workers.resources or in "
+        "the resources of coordinator.template; if your template sets the volume's "
+        "emptyDir.sizeLimit, raise that instead",
+        changes_pods=True,
     ),
     "StorageLimitExceeded": Explanation(
         "used more of the node's disk than the limit allows",
-        "raise resources.limits.ephemeral-storage in workers.template or coordinator.template, or "
+        "raise the limit of ephemeral-storage in workers.resources or coordinator.template, or "
         "write fewer temporary files and logs",
+        changes_pods=True,
     ),
     "UnexpectedAdmissionError": Explanation(
         "got refused by the node",
@@ -370,6 +398,7 @@ PROCESS_PROBLEMS = {
     "DeadlineExceeded": Explanation(
         "reached the activeDeadlineSeconds of the pod",
         "raise or remove activeDeadlineSeconds in workers.template or coordinator.template",
+        changes_pods=True,
     ),
     "Failed": Explanation("failed before starting"),
     # How an attempt ended, according to the process.
@@ -383,17 +412,22 @@ PROCESS_PROBLEMS = {
         "find out what has changed the job's Secrets or its certificate authority",
     ),
     "invalid": Explanation(
-        "found an invalid entrypoint, parameter or option", _LOGS, _CORRECT_ENTRYPOINT
+        "found an invalid entrypoint, parameter or option",
+        _LOGS,
+        _CORRECT_ENTRYPOINT,
+        changes_pods=True,
     ),
     "unreachable": Explanation(
         "could not reach the coordinator",
         "check whether a network policy blocks port 8470 of the coordinator for the workers, or "
         "their DNS (the chart's value dns)",
     ),
-    "crashed": Explanation("crashed", _LOGS, "correct the task as the message says"),
+    "crashed": Explanation(
+        "crashed", _LOGS, "correct the task as the message says", changes_pods=True
+    ),
     "disk_full": Explanation(
         "ran out of disk space",
-        "free space on the volume, or request a larger one in workers.stateClaimTemplate",
+        "free space on the volume, or expand its claim",
     ),
     "InvalidJob": Explanation("found an invalid job or option", _LOGS),
     "InvalidProject": Explanation("could not use the shipped project", _LOGS),
@@ -401,6 +435,7 @@ PROCESS_PROBLEMS = {
         "could not install the project's requirements",
         _LOGS,
         "correct the requirements, or build an image if the index has no wheels for them",
+        changes_pods=True,
     ),
     "RunDirectoryLocked": Explanation("found that its predecessor still uses the run directory"),
     "PrefixInUse": Explanation(

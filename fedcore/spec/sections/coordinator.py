@@ -69,12 +69,13 @@ class CheckpointSpec(Model):
     and results, so that a coordinator can continue on any machine. A volume is then not needed."""
     when_deleted: Literal["Retain", "Delete"] | None = None
     """What happens to the claim that the operator created when the job is deleted, including by its
-    TTL. If unset, ``Retain``."""
+    TTL. If unset, the job's profile decides, and its default is ``Retain``."""
     ephemeral: bool | None = None
     """Use no volume. The model is then lost when the job ends, and a restarted coordinator begins
     at round 1."""
     keep: int = Field(3, ge=2, le=1000)
-    """Number of checkpoints to keep. At least 2, because a crash can damage the latest one."""
+    """Number of checkpoints to keep. At least 2, because a crash can damage the latest one. It can
+    be changed while the job is suspended or has ended."""
 
     @property
     def needs_claim(self) -> bool:

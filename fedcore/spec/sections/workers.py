@@ -215,8 +215,8 @@ class Workers(Model):
     """PersistentVolumeClaim to create for each worker, for the state that its task keeps when the
     pod is replaced (Kubernetes only).
 
-    It is kept when the job is scaled down, and is deleted with the job. Without a claim, the state
-    is lost with the pod.
+    It is kept when the job is scaled down, and is deleted with the job. The job's profile may have
+    defaults for it. Without a claim, the state is lost with the pod.
     """
     state_claim_name: ObjectName | None = None
     """Existing PersistentVolumeClaim for the state. ``{index}`` is replaced by the worker's index.

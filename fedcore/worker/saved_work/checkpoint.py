@@ -6,12 +6,12 @@ A checkpoint only saves time. If it is damaged or cannot be written, the trainin
 from __future__ import annotations
 
 import json
-import shutil
 import time
 from typing import TYPE_CHECKING
 
 import numpy as np
 
+from fedcore._util.files import disk_space
 from fedcore._util.process.log import log_event
 from fedcore.client.activity import SavedProgress
 from fedcore.client.array_file import read_arrays, write_arrays
@@ -129,7 +129,7 @@ class TrainingCheckpoint:
         return ""
 
     def _free_bytes(self) -> int:
-        return shutil.disk_usage(self._path.parent).free
+        return disk_space.free_bytes(self._path.parent)
 
     def _plan_next(self, saving_seconds: float) -> None:
         """Set the time of the next checkpoint."""

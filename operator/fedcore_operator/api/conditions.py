@@ -59,6 +59,7 @@ class Reason(StrEnum):
     INADMISSIBLE = "Inadmissible"
     CLIENT_STATE_AT_RISK = "ClientStateAtRisk"
     TRAINING_AT_RISK = "TrainingAtRisk"
+    WORKERS_WITHOUT_DATA = "WorkersWithoutData"
     SCHEDULING_GATED = "SchedulingGated"
     ADMITTED = "Admitted"
     READY = "Ready"

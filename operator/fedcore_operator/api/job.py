@@ -16,7 +16,7 @@ from pydantic import ValidationError
 from fedcore._util.text import validation_message
 from fedcore.spec import Spec, Status
 from fedcore.spec.federated_site import SiteSpec, admitted
-from fedcore.spec.status import Queue
+from fedcore.spec.status import ProfileDefaults, Queue
 from fedcore.spec.times import parse_time
 from fedcore_operator.api.conditions import ConditionType, is_finished, is_true
 from fedcore_operator.api.kueue import KUEUE_GROUP, PRIORITY_LABEL, QUEUE_LABEL
@@ -57,6 +57,8 @@ class Job(StoredJob):
     spec: Spec
     in_profile_bucket: bool = False
     """Whether ``coordinator.checkpoint.url`` comes from a profile, and not from the user."""
+    profile_defaults: ProfileDefaults | None = None
+    """Defaults of the profile that have been filled into the spec."""
     coordinator_key: str = ""
     """Public key by which sites identify the coordinator. Empty in a job without sites."""
     sites_until: datetime | None = None

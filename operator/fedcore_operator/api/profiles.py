@@ -15,11 +15,14 @@ from typing import TYPE_CHECKING, Any, Literal
 from pydantic import ConfigDict, Field
 
 from fedcore._util.files.strict_model import Model
+from fedcore.spec.field_types import YEAR_SECONDS
+from fedcore.spec.status import ProfileDefaults
 from fedcore_operator.api.names import run_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
+    from fedcore.spec.sections.workers import Workers
     from fedcore_operator.api.job import Job
 
 DEFAULT = "default"
@@ -64,6 +67,17 @@ class CheckpointVolume(_Values):
     """Requested storage."""
     storage_class: str = ""
     """Empty: the cluster's default."""
+    when_deleted: Literal["Retain", "Delete"] = "Retain"
+    """What happens to the claim when its job is deleted."""
+
+
+class StateVolume(_Values):
+    """Defaults for the volume with a worker's state."""
+
+    size: str = Field("", max_length=32)
+    """Requested storage. Empty: workers have a volume only if their job asks for one."""
+    storage_class: str = Field("", max_length=253)
+    """Empty: the cluster's default."""
 
 
 class Profile(_Values):
@@ -76,12 +90,27 @@ class Profile(_Values):
     runs. Empty: runs are kept on volumes."""
     checkpoint_volume: CheckpointVolume = CheckpointVolume()
     """Defaults for the volume with a job's checkpoints and model."""
+    state_volume: StateVolume = StateVolume()
+    """Defaults for the volume with a worker's state."""
+    ttl_seconds_after_finished: int | None = Field(None, ge=0, le=YEAR_SECONDS)
+    """Time after its end at which a job is deleted, unless it sets its own. None: it is kept."""
     scratch_size: str = Field("20Gi", min_length=1)
-    """Size limit of each emptyDir volume whose job sets none. A pod that writes more is evicted."""
+    """Size limit of each emptyDir volume whose job asks for no more. A pod that writes more is
+    evicted."""
     coordinator: RoleProfile
     """Settings for the coordinator."""
     workers: RoleProfile
     """Settings for the workers."""
+
+    @property
+    def defaults(self) -> ProfileDefaults | None:
+        """What a job that starts now keeps of this profile; None if there is nothing."""
+        defaults = ProfileDefaults(
+            state_volume_size=self.state_volume.size,
+            state_storage_class=self.state_volume.storage_class,
+            ttl_seconds_after_finished=self.ttl_seconds_after_finished,
+        )
+        return None if defaults == ProfileDefaults() else defaults
 
     def allows(self, namespace: str) -> bool:
         """Return whether the jobs of a namespace may use this profile."""
@@ -111,7 +140,7 @@ def inherit(profiles: Mapping[str, Any]) -> dict[str, Any]:
     for name, profile in profiles.items():
         complete[name] = default | profile
         # These are groups of settings, each of which is inherited separately.
-        for group in ("checkpointVolume", "coordinator", "workers"):
+        for group in ("checkpointVolume", "stateVolume", "coordinator", "workers"):
             complete[name][group] = default.get(group, {}) | profile.get(group, {})
     return complete
 
@@ -132,6 +161,45 @@ def profile_of(job: Job, profiles: Mapping[str, Profile]) -> Profile:
     profile = find_profile(job, profiles)
     assert profile is not None
     return profile
+
+
+def with_profile(job: Job, profiles: Mapping[str, Profile]) -> Job:
+    """Return the job with its profile's bucket and defaults, unless it makes its own choices."""
+    job = with_bucket(job, profiles)
+
+    # A job that has started keeps its defaults. Otherwise a change of the profile could take the
+    # state from its workers, or delete it long after its end.
+    defaults = job.status.profile_defaults
+    if job.status.start_time is None:
+        profile = find_profile(job, profiles)
+        defaults = None if profile is None else profile.defaults
+    if defaults is None:
+        return job
+
+    changes: dict[str, Any] = {"workers": _with_state_volume(job.spec.workers, defaults)}
+    if job.spec.ttl_seconds_after_finished is None:
+        changes["ttl_seconds_after_finished"] = defaults.ttl_seconds_after_finished
+    return replace(job, spec=job.spec.model_copy(update=changes), profile_defaults=defaults)
+
+
+def _with_state_volume(workers: Workers, defaults: ProfileDefaults) -> Workers:
+    """Return the workers with the size and StorageClass that their claim template lacks."""
+    if workers.state_claim_name is not None:
+        return workers
+    if workers.state_claim_template is None and not defaults.state_volume_size:
+        return workers
+    template = workers.state_claim_template or {}
+    own_spec = template.get("spec", {})
+    if not isinstance(own_spec, dict):  # the job will be refused
+        return workers
+
+    spec: dict[str, Any] = {}
+    if defaults.state_volume_size:
+        spec["resources"] = {"requests": {"storage": defaults.state_volume_size}}
+    if defaults.state_storage_class:
+        spec["storageClassName"] = defaults.state_storage_class
+    completed = template | {"spec": spec | own_spec}
+    return workers.model_copy(update={"state_claim_template": completed})
 
 
 def with_bucket(job: Job, profiles: Mapping[str, Profile]) -> Job:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.text import count
 from fedcore.protocol.reasons import EndReason
 from fedcore.spec import format_indexes, parse_indexes
+from fedcore.spec.pod_checks import describe_uncovered_workers
 from fedcore.spec.status import MAX_PROBLEMS, MESSAGE_CHARS, JobProblem
 from fedcore_operator.api.conditions import (
     ConditionType,
@@ -56,6 +57,8 @@ if TYPE_CHECKING:
 
 _SCHEDULER_PATIENCE = timedelta(seconds=60)
 """Time after which a scheduler that runs has looked at the pods of a queued job."""
+_OUTLAST_THE_END = {Reason.FAILURES_ON_NODE, Reason.WORKERS_WITHOUT_DATA}
+"""Problems of the whole job that may explain why it has failed."""
 
 
 def diagnose(
@@ -75,7 +78,7 @@ def diagnose(
         past += [
             problem
             for problem in status.problems
-            if problem.role is not None or problem.reason == Reason.FAILURES_ON_NODE
+            if problem.role is not None or problem.reason in _OUTLAST_THE_END
         ]
     elif not is_true(status, ConditionType.COMPLETE):
         if is_active(status, job):
@@ -260,6 +263,10 @@ def _past_problems(job: Job, settings: OperatorSettings) -> Iterator[JobProblem]
     if would_lose_long_training(job) and not is_finished(status):
         message = "a worker that loses its pod repeats its whole round"
         yield JobProblem(reason=Reason.TRAINING_AT_RISK, message=message)
+
+    uncovered = describe_uncovered_workers(job.spec)
+    if uncovered:
+        yield JobProblem(reason=Reason.WORKERS_WITHOUT_DATA, message=uncovered[:MESSAGE_CHARS])
 
     was_restarted = status.coordinator.restarts or status.coordinator.disruptions
     if was_restarted and not keeps_checkpoints(job) and not is_finished(status):

@@ -42,7 +42,7 @@ def why_inactive(job: Job) -> str:
 
 
 def start(status: Status, job: Job, now: datetime) -> Status:
-    """Return the status with ``startTime`` and the storage if the job may start now."""
+    """Return the status with ``startTime``, storage and defaults if the job may start now."""
     if job.spec.suspend or status.start_time is not None or not is_accepted(status, job):
         return status
     return status.model_copy(
@@ -50,6 +50,7 @@ def start(status: Status, job: Job, now: datetime) -> Status:
             "start_time": now,
             "checkpoint_claim": mounted_claim(job),
             "checkpoint_url": job.spec.coordinator.checkpoint.url,
+            "profile_defaults": job.profile_defaults,
         }
     )
 

@@ -67,7 +67,8 @@ def checkpoint_claim(
     defaults = {"metadata": metadata, "spec": spec}
     template = strategic_merge(defaults, checkpoint.volume_claim_template or {})
     claim = new_claim(job, mounted_claim(job), template)
-    if checkpoint.when_deleted != "Delete":
+    when_deleted = checkpoint.when_deleted or volume.when_deleted
+    if when_deleted == "Retain":
         del claim["metadata"]["ownerReferences"]
         # Argo CD can track objects by this label, and would prune one that has no owner.
         del claim["metadata"]["labels"]["app.kubernetes.io/instance"]

@@ -21,6 +21,7 @@ from fedcore_operator.api.conditions import ConditionType, is_finished, is_true
 from fedcore_operator.api.names import Role
 from fedcore_operator.api.profiles import profile_of
 from fedcore_operator.resources.checkpoint_volume import checkpoint_claim, run_volume_source
+from fedcore_operator.resources.ephemeral_storage import limit_volumes, request_run_directory
 from fedcore_operator.resources.job_input import job_input
 from fedcore_operator.resources.metadata import Manifest, child_metadata, selector
 from fedcore_operator.resources.pod_group import choose_scheduler, pod_group
@@ -134,7 +135,9 @@ def coordinator_pod(
     pod = _add_profile(pod, profile.coordinator)
     pod = strategic_merge(pod, job.spec.coordinator.template or {})
     pod = protect_read_only_volumes(pod)
-    return _add_limits(pod, profile, profile.coordinator)
+    pod = _add_limits(pod, profile, profile.coordinator)
+    request_run_directory(pod["spec"]["containers"][0], job, profile)
+    return pod
 
 
 def _strategy_sidecar(job: Job, settings: OperatorSettings, images: Images) -> Manifest:
@@ -444,17 +447,11 @@ def _add_profile(pod: Manifest, role: RoleProfile) -> Manifest:
 
 
 def _add_limits(pod: Manifest, profile: Profile, role: RoleProfile) -> Manifest:
-    """Return the pod with the profile's resources and scratch size, unless the job sets them.
-
-    Otherwise a pod could fill the disk of its node, and would be the first to be evicted if another
-    one does.
-    """
+    """Return the pod with the profile's resources and scratch size, unless the job sets them."""
     pod = deepcopy(pod)  # it shares parts with the job and the profile
     spec = pod["spec"]
-    for volume in spec["volumes"]:
-        if isinstance(volume.get("emptyDir"), dict):
-            volume["emptyDir"].setdefault("sizeLimit", profile.scratch_size)
     _add_resources(spec["containers"][0], role)
+    limit_volumes(spec, profile)
     for container in spec.get("initContainers", ()):
         if container.get("name") == _STRATEGY:
             _add_resources(container, role)

@@ -16,7 +16,7 @@ from fedcore.spec import KIND
 from fedcore_operator.api.conditions import ConditionType, condition
 from fedcore_operator.api.job import Job, parse_job
 from fedcore_operator.api.names import OPERATOR_LABELS
-from fedcore_operator.api.profiles import profile_name, with_bucket
+from fedcore_operator.api.profiles import profile_name, with_profile
 from fedcore_operator.controller.pending_pods import IMAGE_PULL_ERRORS, STARTING
 from fedcore_operator.resources.preflight import preflight_job, preflight_manifests
 
@@ -194,7 +194,7 @@ class _Preflight:
             ]
 
         # Create the pod and what it needs.
-        job = with_bucket(job, self._settings.profiles)
+        job = with_profile(job, self._settings.profiles)
         objects = {}
         for manifest in preflight_manifests(job, self._settings):
             response = await self._kube.create(manifest)

@@ -17,7 +17,7 @@ from fedcore._util.process.log import log_event, log_failure
 from fedcore_operator.api.conditions import is_finished
 from fedcore_operator.api.job import Job, last_accepted, parse_job, with_sites
 from fedcore_operator.api.names import workload_name
-from fedcore_operator.api.profiles import with_bucket
+from fedcore_operator.api.profiles import with_profile
 from fedcore_operator.clients.event_recorder import EventRecorder
 from fedcore_operator.controller.admission import needs_dry_run, storage_problem
 from fedcore_operator.controller.api_responses import dry_run_result, error_class
@@ -324,7 +324,7 @@ class Reconciler:
 
     async def _resolve(self, job: Job, now: datetime) -> Job:
         """Return the job with what its profile and the FederatedSites add to its spec."""
-        job = with_bucket(job, self._settings.profiles)
+        job = with_profile(job, self._settings.profiles)
         if not job.spec.workers.sites:
             return job
         registered = await self.sites.read(job.namespace)

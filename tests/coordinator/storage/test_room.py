@@ -48,19 +48,19 @@ def test_the_disk_space_in_models_is_that_of_the_guide(options, models):
 
 
 def test_a_refusal_has_the_figures_and_the_field():
-    room.check_room(choose_scheme(make_spec({})), MODEL, free_bytes=37 * GB)
-    with pytest.raises(room.NoRoomError, match=r"needs 36.0 GB .* 35.0 GB .*volumeClaimTemplate"):
-        room.check_room(choose_scheme(make_spec({})), MODEL, free_bytes=35 * GB)
+    room.check_room(choose_scheme(make_spec({})), MODEL, room.Room(37 * GB))
+    with pytest.raises(room.NoRoomError, match=r"needs 36.0 GB .* 35.0 GB .*expand its claim"):
+        room.check_room(choose_scheme(make_spec({})), MODEL, room.Room(35 * GB))
 
 
 def test_only_a_strategy_needs_memory_for_the_model(tmp_path, monkeypatch):
     (tmp_path / "unlimited").write_text("max\n")
     (tmp_path / "limited").write_text("500000000\n")
     monkeypatch.setattr(room, "_MEMORY_LIMIT_FILES", list(tmp_path.iterdir()))
-    room.check_room(choose_scheme(make_spec({})), MODEL, free_bytes=1000 * GB)
+    room.check_room(choose_scheme(make_spec({})), MODEL, room.Room(1000 * GB))
     with pytest.raises(InvalidResultError, match=r"8.0 GB of memory .* 500.0 MB"):
         room.check_room(
-            choose_scheme(make_spec({"strategy.entrypoint": "a:b"})), MODEL, free_bytes=1000 * GB
+            choose_scheme(make_spec({"strategy.entrypoint": "a:b"})), MODEL, room.Room(1000 * GB)
         )
 
 

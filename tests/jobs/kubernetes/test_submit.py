@@ -295,3 +295,10 @@ def test_a_mistake_in_the_task_of_a_study_is_found_at_once(folder, change):
         "tusk"
         in dry_run(STUDY / folder, "--sites=a,b,c", f"--set=spec.task.{change}", code=2).stderr
     )
+
+
+@pytest.mark.parametrize(("indexes", "is_warned"), [("0-1", True), ("0-2", False)])
+def test_workers_without_data_are_warned_of(project, indexes, is_warned):
+    data = f'--set=spec.workers.data=[{{indexes: "{indexes}", claimName: a, mountPath: /data}}]'
+    said = dry_run(project, "--workers=3", data).stderr
+    assert ("warning: no entry of spec.workers.data covers the index 2" in said) == is_warned

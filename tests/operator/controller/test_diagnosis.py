@@ -269,7 +269,42 @@ def test_memory_is_not_advised_where_jobs_may_not_set_it():
     run.cluster.settings = run.cluster.settings.model_copy(update={"templates": "none"})
     run.kill_for_memory("worker-1-1")
     assert "ran out of memory" in run.why()
-    assert "`" not in run.why()
+    assert "resources.limits.memory" not in run.why()
+
+
+@pytest.mark.parametrize(
+    ("storage", "advice"),
+    [({}, "`kubectl fedjob stop mnist -n ns`. Then resume it"), (EPHEMERAL, "in a new job")],
+)
+def test_advice_that_changes_pods_says_how_a_job_that_runs_accepts_it(storage, advice):
+    run = Run(**storage).train()
+    run.cluster.evict_pod(run.pod("worker-0-1"))
+    run.settle()
+    assert "set resources.requests" in run.why().lower()
+    assert advice in run.why()
+
+
+@pytest.mark.parametrize(
+    ("data", "uncovered"),
+    [
+        ([{"indexes": "0", "claimName": "a", "mountPath": "/data"}], "the indexes 1-2"),
+        ([{"indexes": "0,2", "claimName": "a", "mountPath": "/data"}], "the index 1"),
+        ([{"indexes": "0", "claimName": "a", "mountPath": "/data"}, {"indexes": "1-9"}], None),
+        ([{"indexes": "0", "nodeSelector": {"gpu": "large"}}], None),
+    ],
+)
+def test_workers_that_no_data_entry_covers_are_warned_of(data, uncovered):
+    run = Run({"data": data}).train()
+    assert problems(run.cluster.status) == ([("WorkersWithoutData",)] if uncovered else [])
+    assert (f"covers {uncovered}." in run.why()) == bool(uncovered)
+
+
+def test_a_job_that_is_scaled_beyond_its_data_is_warned_of_even_after_its_failure():
+    run = Run({"data": [{"indexes": "0-2", "claimName": "a", "mountPath": "/data"}]}).train()
+    run.cluster.edit(lambda spec: spec["workers"].update(replicas=4))
+    assert problems(run.settle()) == [("WorkersWithoutData",)]
+    run.end("TaskFailed")
+    assert ("WorkersWithoutData",) in problems(run.settle(60))
 
 
 @pytest.mark.parametrize(

@@ -32,6 +32,7 @@ TOLERATIONS = [
     }
     for taint in ("not-ready", "unreachable")
 ]
+STORAGE_LIMIT = {"resourceFieldRef": {"resource": "limits.ephemeral-storage"}}
 OWNER = {
     "apiVersion": "fedcore.dev/v1alpha1",
     "kind": "FederatedJob",
@@ -118,6 +119,8 @@ def test_coordinator_pod():
                         {"name": "FEDCORE_TOKEN_KEY_FILE", "value": "/etc/fedcore/key/token.key"},
                         {"name": "FEDCORE_TLS_CERT_FILE", "value": "/etc/fedcore/job/tls.crt"},
                         {"name": "FEDCORE_TLS_KEY_FILE", "value": "/etc/fedcore/key/tls.key"},
+                        {"name": "FEDCORE_VOLUME_LIMITS", "value": '{"/tmp": 21474836480}'},
+                        {"name": "FEDCORE_STORAGE_LIMIT", "valueFrom": STORAGE_LIMIT},
                     ],
                     "securityContext": {
                         "allowPrivilegeEscalation": False,
@@ -196,6 +199,8 @@ def test_worker_pod():
         "USER": "fedcore",
         "OMP_NUM_THREADS": {"resourceFieldRef": {"resource": "requests.cpu"}},
         "FEDCORE_DRAIN_SECONDS": "20",
+        "FEDCORE_VOLUME_LIMITS": '{"/run/fedcore": 21474836480, "/tmp": 21474836480}',
+        "FEDCORE_STORAGE_LIMIT": STORAGE_LIMIT,
         "FEDCORE_JOB": "mnist",
         "FEDCORE_ROLE": "worker",
         "FEDCORE_ATTEMPT": "2",
@@ -443,7 +448,7 @@ def test_a_strategy_runs_beside_the_coordinator_without_its_secrets():
         "emptyDir" in volume for volume in pod["spec"]["volumes"] if volume["name"] in mounts[0]
     )
     socket = CoordinatorOptions.read(
-        {one["name"]: one["value"] for one in main["env"]}
+        {one["name"]: one["value"] for one in main["env"] if "value" in one}
     ).strategy_socket
     assert sidecar["command"] == ["fedcore", "strategy", "study:Newton", f"--socket={socket}"]
     assert pod["metadata"]["annotations"]["eks.amazonaws.com/skip-containers"] == "strategy"

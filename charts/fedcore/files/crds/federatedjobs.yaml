@@ -699,7 +699,7 @@ spec:
                     description: 'PersistentVolumeClaim to create for each worker, for the state that its task keeps when the pod is replaced (Kubernetes only).
 
 
-                      It is kept when the job is scaled down, and is deleted with the job. Without a claim, the state is lost with the pod.'
+                      It is kept when the job is scaled down, and is deleted with the job. The job''s profile may have defaults for it. Without a claim, the state is lost with the pod.'
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
                   stateClaimName:
@@ -1020,14 +1020,14 @@ spec:
                         pattern: ^s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/[A-Za-z0-9_][A-Za-z0-9_.=-]*)+/?$
                         maxLength: 400
                       whenDeleted:
-                        description: What happens to the claim that the operator created when the job is deleted, including by its TTL. If unset, ``Retain``.
+                        description: What happens to the claim that the operator created when the job is deleted, including by its TTL. If unset, the job's profile decides, and its default is ``Retain``.
                         type: string
                         enum: [Retain, Delete]
                       ephemeral:
                         description: Use no volume. The model is then lost when the job ends, and a restarted coordinator begins at round 1.
                         type: boolean
                       keep:
-                        description: Number of checkpoints to keep. At least 2, because a crash can damage the latest one.
+                        description: Number of checkpoints to keep. At least 2, because a crash can damage the latest one. It can be changed while the job is suspended or has ended.
                         type: integer
                         minimum: 2
                         maximum: 1000
@@ -1077,7 +1077,7 @@ spec:
                 minimum: 1
                 maximum: 31536000
               ttlSecondsAfterFinished:
-                description: Time after the job ends at which the FederatedJob is deleted. If unset, it is kept. The checkpoint volume is kept by default.
+                description: Time after the job ends at which the FederatedJob is deleted. If unset, the job's profile decides, and by default keeps it. The checkpoint volume is kept by default.
                 type: integer
                 minimum: 0
                 maximum: 31536000
@@ -1435,6 +1435,22 @@ spec:
                 description: Location of the run in object storage, from the job or its profile. It is set when the job starts, unless the job has none.
                 type: string
                 maxLength: 400
+              profileDefaults:
+                description: Defaults that the job's profile had when the job started. Unset if it had none.
+                type: object
+                properties:
+                  stateVolumeSize:
+                    description: Size of each worker's state volume. If empty, workers have one only if the job asks.
+                    type: string
+                    maxLength: 128
+                  stateStorageClass:
+                    description: StorageClass of these volumes. If empty, the cluster's default.
+                    type: string
+                    maxLength: 253
+                  ttlSecondsAfterFinished:
+                    description: Time after its end at which the job is deleted, unless its spec has one.
+                    type: integer
+                    minimum: 0
               reader:
                 description: Labels, placement and resources of the pod with which a client reads the claim, as JSON.
                 type: string
@@ -2326,9 +2342,21 @@ spec:
         - fieldPath: .spec.task.disclosure
           message: spec.task.disclosure is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.task.disclosure) == has(oldSelf.spec.task.disclosure) && (!has(self.spec.task.disclosure) || self.spec.task.disclosure == oldSelf.spec.task.disclosure))'
-        - fieldPath: .spec.coordinator.checkpoint
-          message: spec.coordinator.checkpoint is immutable once the job has started
-          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.coordinator.checkpoint) == has(oldSelf.spec.coordinator.checkpoint) && (!has(self.spec.coordinator.checkpoint) || self.spec.coordinator.checkpoint == oldSelf.spec.coordinator.checkpoint))'
+        - fieldPath: .spec.coordinator.checkpoint.volumeClaimTemplate
+          message: spec.coordinator.checkpoint.volumeClaimTemplate is immutable once the job has started
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.coordinator.checkpoint.volumeClaimTemplate) == has(oldSelf.spec.coordinator.checkpoint.volumeClaimTemplate) && (!has(self.spec.coordinator.checkpoint.volumeClaimTemplate) || self.spec.coordinator.checkpoint.volumeClaimTemplate == oldSelf.spec.coordinator.checkpoint.volumeClaimTemplate))'
+        - fieldPath: .spec.coordinator.checkpoint.claimName
+          message: spec.coordinator.checkpoint.claimName is immutable once the job has started
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.coordinator.checkpoint.claimName) == has(oldSelf.spec.coordinator.checkpoint.claimName) && (!has(self.spec.coordinator.checkpoint.claimName) || self.spec.coordinator.checkpoint.claimName == oldSelf.spec.coordinator.checkpoint.claimName))'
+        - fieldPath: .spec.coordinator.checkpoint.url
+          message: spec.coordinator.checkpoint.url is immutable once the job has started
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.coordinator.checkpoint.url) == has(oldSelf.spec.coordinator.checkpoint.url) && (!has(self.spec.coordinator.checkpoint.url) || self.spec.coordinator.checkpoint.url == oldSelf.spec.coordinator.checkpoint.url))'
+        - fieldPath: .spec.coordinator.checkpoint.whenDeleted
+          message: spec.coordinator.checkpoint.whenDeleted is immutable once the job has started
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.coordinator.checkpoint.whenDeleted) == has(oldSelf.spec.coordinator.checkpoint.whenDeleted) && (!has(self.spec.coordinator.checkpoint.whenDeleted) || self.spec.coordinator.checkpoint.whenDeleted == oldSelf.spec.coordinator.checkpoint.whenDeleted))'
+        - fieldPath: .spec.coordinator.checkpoint.ephemeral
+          message: spec.coordinator.checkpoint.ephemeral is immutable once the job has started
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.coordinator.checkpoint.ephemeral) == has(oldSelf.spec.coordinator.checkpoint.ephemeral) && (!has(self.spec.coordinator.checkpoint.ephemeral) || self.spec.coordinator.checkpoint.ephemeral == oldSelf.spec.coordinator.checkpoint.ephemeral))'
         - fieldPath: .spec.workers.stateClaimTemplate
           message: spec.workers.stateClaimTemplate is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.workers.stateClaimTemplate) == has(oldSelf.spec.workers.stateClaimTemplate) && (!has(self.spec.workers.stateClaimTemplate) || self.spec.workers.stateClaimTemplate == oldSelf.spec.workers.stateClaimTemplate))'
