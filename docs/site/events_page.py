@@ -81,7 +81,7 @@ def _type_name(annotation: Any) -> str:
     if isinstance(annotation, type) and issubclass(annotation, StrEnum):
         return ", ".join(f"`{value}`" for value in annotation)
     parts = get_args(annotation)
-    if all(isinstance(part, str) for part in parts):
+    if parts and all(isinstance(part, str) for part in parts):
         return ", ".join(f"`{part}`" for part in parts)
     return " or ".join(_type_name(part) for part in parts) if type(None) in parts else "object"
 

@@ -87,4 +87,7 @@ def _try_task(job: FederatedJob, job_dir: Path) -> bool:
     # Only a trial needs the worker, which is slow to import.
     from fedcore.worker.trial import try_task
 
+    if job.spec.task.copies_start_model:
+        source = job.spec.task.initial_weights
+        print(f"note: the trial starts from a new model, not from {source}", file=sys.stderr)
     return try_task(job.spec, job_dir, data_directory(job.spec))

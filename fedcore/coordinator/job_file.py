@@ -4,7 +4,7 @@ It is reloaded when it changes, and each change becomes an input of the engine.
 
 The file holds either a plain FederatedJob, or a job together with instructions from a supervisor
 such as the operator: ``{name, namespace, uid, generation, spec, gone: "3,5", gone_cause: {reason,
-message}, end: {reason, message}, continuations, code}``.
+message}, end: {reason, message}, continuations, code, start_model}``.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from fedcore._util.installation import ExtensionError, load_extension
 from fedcore._util.process.log import log_event
 from fedcore.engine.inputs_and_effects import ChangeSpec, EndJob, GiveUpWorker, Input, ReviveWorker
 from fedcore.protocol.reasons import EndReason
+from fedcore.protocol.start_model import ModelLocation  # noqa: TC001 - pydantic reads the annotations
 from fedcore.spec import API_VERSION, KIND, FederatedJob
 from fedcore.spec.loading import InvalidJobError, Problem, load_job, parse_job
 
@@ -57,6 +58,9 @@ class JobInput:
     code: str | None = None
     """Identifies the code of the workers and the strategy, if the supervisor knows it. It is read
     only at startup."""
+    start_model: ModelLocation | None = None
+    """The model that ``task.initialWeights`` means, if that names a URL or a job. It is read only
+    at startup."""
 
 
 _JOB_INPUT = TypeAdapter(JobInput)

@@ -10,7 +10,7 @@ from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.process.log import log_event
 from fedcore.engine.inputs_and_effects import JobEnd
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
-from fedcore.protocol.run_files import EVENTS, MODEL, SUMMARY
+from fedcore.protocol.run_files import BEST_MODEL, EVENTS, MODEL, SUMMARY
 from fedcore.runs.account import for_status
 from fedcore.runs.continuation import find_resumption
 from fedcore.runs.directory import write_json
@@ -120,6 +120,8 @@ def _termination_message(end: JobEnd, summary: RunSummary, run_dir: Path) -> dic
     # The checksum lets a download be verified. A run that has failed early has no model.
     with suppress(OSError):
         message["sha256"] = hash_file(run_dir / MODEL)
+    with suppress(OSError):
+        message["best_sha256"] = hash_file(run_dir / BEST_MODEL)
 
     # If the message is too long, keep only the main metric and shorten the text. Otherwise the JSON
     # would be truncated, which the operator would take for a crash.

@@ -122,7 +122,28 @@ class Coordinator:
             self._storage.commit_end()
             await self._storage.wait_for_results()
             return exit_code
+        if self._job_file.current.job.spec.task.copies_start_model:
+            has_model = await self._fetch_start_model(opener)
+            if not has_model:
+                return None
         return await self._open_and_serve(opener.open)
+
+    async def _fetch_start_model(self, opener: RunOpener) -> bool:
+        """Copy the model that the run starts from. Return False if a signal arrives first."""
+        from fedcore.coordinator.start_model.fetch import fetch_start_model  # few jobs need it
+
+        tls = None if self._certificate is None else self._certificate.context
+        stopped = self._watch_signals()
+        fetching = asyncio.create_task(
+            fetch_start_model(self._options, self._job_file.current, tls)
+        )
+        await asyncio.wait((fetching, stopped), return_when=asyncio.FIRST_COMPLETED)
+        if stopped.done():
+            fetching.cancel()
+            return False
+        with self._writing_run_directory():
+            opener.origin = fetching.result()
+        return True
 
     async def _open_and_serve(self, open_run: Callable[[Trackers], OpenedRun]) -> int | None:
         """Open the run and serve it. Return the exit code, or None if the job has not ended."""

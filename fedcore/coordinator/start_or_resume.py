@@ -34,7 +34,7 @@ from fedcore.protocol.events import (
     SpecChanged,
 )
 from fedcore.protocol.reasons import EndReason
-from fedcore.protocol.run_files import EVENTS, LEDGER, RESULTS, SPOOL, STATE
+from fedcore.protocol.run_files import EVENTS, LEDGER, RESULTS, SPOOL, START_MODEL, STATE
 from fedcore.runs.continuation import RunMismatchError, check_same_job, check_same_run, reopen_run
 from fedcore.runs.event_log import EventLog
 from fedcore.runs.event_reader import count_continuations, read_end, read_events, read_run_id
@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.storage.lost_work import Recovery
     from fedcore.coordinator.storage.spool import Upload
     from fedcore.engine.engine import Engine
+    from fedcore.protocol.start_model import ModelOrigin
     from fedcore.runs.trackers import Trackers
     from fedcore.spec import FederatedJob
 
@@ -85,6 +86,11 @@ class RunOpener:
         The job, and the instructions of its supervisor.
     storage : RunStorage
         Where the run is kept. It must be open.
+
+    Attributes
+    ----------
+    origin : ModelOrigin or None
+        Where the run directory's copy of the initial model is from. Set it before `open`.
     """
 
     def __init__(
@@ -101,6 +107,7 @@ class RunOpener:
         self._storage = storage
         self._continuations = storage.earlier_continuations + job_input.continuations
         """How many times supervisors have asked to continue the run after it had ended."""
+        self.origin: ModelOrigin | None = None
 
     # -- a run that has ended ----------------------------------------------------------------------
 
@@ -278,7 +285,12 @@ class RunOpener:
         if not task.initial_weights:
             return None
         path = self._options.job.parent / task.initial_weights
-        return open_initial(path, self._run_dir / SPOOL, task.initial_weights_sha256)
+        sha256 = task.initial_weights_sha256
+        if task.copies_start_model:
+            path = self._run_dir / START_MODEL
+        if self.origin is not None:
+            sha256 = self.origin.sha256
+        return open_initial(path, self._run_dir / SPOOL, sha256)
 
     def _start_trackers(self, trackers: Trackers, event_log: EventLog, run_id: str) -> None:
         event_log.on_round = trackers.log_round
@@ -297,6 +309,7 @@ class RunOpener:
             "evaluators": spec.workers.evaluators or None,
             "code": self._input.code,
             "requested_metrics": spec.requested_metrics or None,
+            "started_from": self.origin,
         }
         event_log.append(RunStarted.model_validate(fields))
 

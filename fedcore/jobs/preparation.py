@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import posixpath
 import re
+import zlib
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
@@ -20,7 +21,7 @@ from fedcore.integrations.flower.detection import PYPROJECT, is_flower_app
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.interface import PreparedProject
 from fedcore.protocol.run_files import EVENTS, JOB, MODEL
-from fedcore.shipping.archive import pack
+from fedcore.shipping.archive import MAX_BYTES, MAX_UNPACKED_BYTES, pack
 from fedcore.shipping.errors import ProjectError
 from fedcore.spec.loading import InvalidJobError, check_draft, read_job
 from fedcore.spec.sections.study import STUDY_FILE
@@ -92,6 +93,7 @@ def prepare_project(
             from fedcore.shipping.requirements import read_requirements  # slow to import
 
             check_not_run_directory(folder)
+            _check_start_file_fits(spec, folder, files)
             archive = pack(folder, files)
             requirements = read_requirements(file.parent)
         project = PreparedProject(file, draft, spec, files, archive, requirements, for_sites)
@@ -184,9 +186,27 @@ def _list_files(spec: Spec, folder: Path, job_file: str, *, for_cluster: bool) -
         if is_analysis(spec.task.worker_entrypoint) and not has_own_strategy:
             return []
         # A hub copies the start weights apart from the archive, so they may be of any size.
-        left_out.append(spec.task.initial_weights or JOB)
+        left_out.append(spec.task.start_path or JOB)
     left_out_paths = {(folder / name).resolve() for name in left_out}
     return [path for path in project_files(folder) if path.resolve() not in left_out_paths]
+
+
+def _check_start_file_fits(spec: Spec, folder: Path, files: Collection[Path]) -> None:
+    """Raise `ProjectError` if the start file alone is more than a project may have."""
+    name = spec.task.start_path
+    if name is None or folder / name not in files:
+        return
+    file = folder / name
+    is_too_large = (
+        file.stat().st_size > MAX_UNPACKED_BYTES
+        or len(zlib.compress(file.read_bytes())) > MAX_BYTES
+    )
+    if is_too_large:
+        raise ProjectError(
+            f"spec.task.initialWeights: {name} is too large for a project, which may have "
+            f"{MAX_BYTES // 2**20} MiB after compression. Move it out of the folder, and name the "
+            "job that has trained it (job:NAME), or a copy in a bucket (s3://BUCKET/KEY)"
+        )
 
 
 def find_source_file(entrypoint: str) -> str:
@@ -204,7 +224,7 @@ def _check_named_files(spec: Spec, folder: Path, archive: ProjectArchive) -> Non
         sources["strategy"] = find_source_file(spec.strategy.entrypoint)
     # Code that is not in the folder may be in the image.
     needed = {field: name for field, name in sources.items() if (folder / name).exists()}
-    weights = spec.task.initial_weights
+    weights = spec.task.start_path
     if weights is not None and not posixpath.isabs(weights):
         needed["task.initialWeights"] = posixpath.normpath(weights)
 

@@ -32,6 +32,7 @@ from fedcore.protocol.reasons import (  # noqa: TC001 - as above
     Result,
     Uncompressed,
 )
+from fedcore.protocol.start_model import ModelOrigin  # noqa: TC001 - as above
 
 
 def current_time() -> datetime:
@@ -105,7 +106,9 @@ class Event(BaseModel):
 class RunStarted(Event):
     """The first coordinator of the run has started."""
 
-    omitted_if_none = frozenset({"evaluators", "sites", "code", "requested_metrics"})
+    omitted_if_none = frozenset(
+        {"evaluators", "sites", "code", "requested_metrics", "started_from"}
+    )
 
     event: Literal["run_started"] = "run_started"
     run_id: str = ""
@@ -135,6 +138,9 @@ class RunStarted(Event):
     task and the strategy, such as ``modules=81b073fa9c2d``."""
     requested_metrics: list[str] | None = None
     """For a script: the names in ``spec.study.metrics``, other than the default ones."""
+    started_from: ModelOrigin | None = None
+    """If ``task.initialWeights`` names a URL or an earlier job: that text as ``source``, the
+    ``job`` that it meant with its ``uid``, and the ``sha256`` of the model."""
 
 
 class CoordinatorResumed(Event):

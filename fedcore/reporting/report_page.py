@@ -101,7 +101,7 @@ def report_page(
         ending=describe_ending(summary),
         is_degraded=summary.degradation is not None,
         notes=messages,
-        facts=list_sites(summary),
+        facts=[*list_sites(summary), *_list_origin(summary)],
         sections=[
             *results,
             *model_sections(summary, history, plots, pictures),
@@ -129,6 +129,17 @@ def list_sites(summary: RunSummary) -> list[tuple[str, str]]:
     if summary.validation_sites:
         facts.append(("validation sites", first_names(summary.validation_sites, _MAX_WORKERS)))
     return facts
+
+
+def _list_origin(summary: RunSummary) -> list[tuple[str, str]]:
+    """Return the model that a run has started from as facts of a page."""
+    origin = summary.started_from
+    if origin is None:
+        return []
+    source = origin.source
+    if origin.job:
+        source += f" ({origin.job}, {origin.uid})"
+    return [("started from", source), ("SHA-256 of that model", origin.sha256)]
 
 
 def _operations(

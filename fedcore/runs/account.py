@@ -34,6 +34,7 @@ def for_status(
         caveats=_first_caveats(summary, caveat_bytes),
         degradation=_degradation_status(summary),
         resumption=resumption,
+        start_sha256=None if summary.started_from is None else summary.started_from.sha256,
     )
 
 

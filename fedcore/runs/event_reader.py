@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
+    from fedcore.protocol.start_model import ModelOrigin
+
 
 _EventT = TypeVar("_EventT", bound=Event)
 
@@ -83,6 +85,11 @@ def read_event(line: bytes) -> Event | None:
 def read_run_id(run_dir: Path) -> str:
     """Return the id of the run in a directory; an empty string if none has started."""
     return next((event.run_id for event in read_events(run_dir / EVENTS, RunStarted)), "")
+
+
+def read_origin(run_dir: Path) -> ModelOrigin | None:
+    """Return where a run has copied its initial model from; None if it has not, or not started."""
+    return next((event.started_from for event in read_events(run_dir / EVENTS, RunStarted)), None)
 
 
 def read_end(run_dir: Path) -> RunFinished | None:

@@ -22,6 +22,7 @@ from fedcore.protocol.reasons import (
     Uncompressed,
 )
 from fedcore.protocol.run_files import worker_name
+from fedcore.protocol.start_model import ModelOrigin  # noqa: TC001 - pydantic reads the annotations
 from fedcore.runs.degradation import Degradation, find_degradation
 from fedcore.runs.state import RunState
 from fedcore.spec.main_metric import MODES, TEST_PREFIX
@@ -127,6 +128,7 @@ class RunSummary(_SummaryModel):
     job: str = ""
     aggregation: str | None = None
     run_id: str = ""
+    started_from: ModelOrigin | None = None
 
     phase: str = ""
     reason: str = ""
@@ -267,6 +269,7 @@ def summarize(
         summary.job = state.started.job
         summary.aggregation = state.started.aggregation
         summary.run_id = state.started.run_id
+    _add_origin(summary, state)
     _add_end(summary, state.finished or end or _INTERRUPTED)
     _add_progress(summary, state)
     if state.evaluated is not None:
@@ -288,9 +291,15 @@ def summarize(
 def summarize_workers(state: RunState) -> RunSummary:
     """Return the part of a summary that says who has taken part so far."""
     summary = RunSummary(rounds_completed=len(state.with_quorum))
+    _add_origin(summary, state)
     _add_workers(summary, state)
     _add_participation(summary, state)
     return summary
+
+
+def _add_origin(summary: RunSummary, state: RunState) -> None:
+    if state.started is not None and state.started.started_from is not None:
+        summary.started_from = state.started.started_from
 
 
 def _add_end(summary: RunSummary, end: RunFinished | End) -> None:

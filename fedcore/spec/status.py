@@ -219,6 +219,8 @@ class SummaryStatus(StatusModel):
     """Set if the model has ended far worse than it began."""
     resumption: Resumption | None = None
     """Whether the run can go on after its end, provided that its storage is intact."""
+    start_sha256: Annotated[str, Field(max_length=64, pattern="^[0-9a-f]{64}$")] | None = None
+    """SHA-256 of the model that it has copied from a URL or an earlier job, and started from."""
 
 
 class CoordinatorStatus(StatusModel):
@@ -485,8 +487,36 @@ class ResultStatus(StatusModel):
     """File with the model, in the run directory."""
     sha256: Annotated[str, Field(max_length=64)] = ""
     """SHA-256 of that file."""
+    best_sha256: Annotated[str, Field(max_length=64)] | None = None
+    """SHA-256 of best.safetensors, if the job has a best model."""
     workers_with_state: Count = 0
     """Number of workers that have saved a client state, which they need if the job is continued."""
+
+
+class SourceVolume(StatusModel):
+    """The volume of an earlier job, with the model that this job starts from."""
+
+    claim: ObjectName
+    """Name of the PersistentVolumeClaim."""
+    path: Annotated[str, Field(max_length=512)]
+    """Path of the model in the volume."""
+    reader: Annotated[str, Field(max_length=2**20)]
+    """The ``status.reader`` of that job."""
+
+
+class StartedFrom(StatusModel):
+    """The model that ``task.initialWeights`` meant when the job started."""
+
+    job: ObjectName = ""
+    """Name of the earlier job. Empty if the spec names a URL."""
+    uid: Word = ""
+    """UID of that job."""
+    sha256: Annotated[str, Field(max_length=64)] = ""
+    """SHA-256 of the model. For a URL, it may be empty until the coordinator has read it."""
+    url: Annotated[str, Field(max_length=512)] | None = None
+    """Location of the model, if it is in a bucket."""
+    volume: SourceVolume | None = None
+    """Location of the model, if it is on a volume. Unset once the job has stored its own copy."""
 
 
 class Continuation(StatusModel):
@@ -605,6 +635,9 @@ class Status(StatusModel):
     starts, unless the job has none."""
     reader: Annotated[str, Field(max_length=2**20)] | None = None
     """Labels, placement and resources of the pod with which a client reads the claim, as JSON."""
+    started_from: StartedFrom | None = None
+    """The model that the job starts from, if ``task.initialWeights`` names a URL or an earlier job.
+    It is chosen once, when the job starts."""
     gang_scheduler: ObjectName | None = None
     """Scheduler that places a quorum of the workers at once. It is chosen when the job starts,
     resumes or continues."""

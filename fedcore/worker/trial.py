@@ -56,7 +56,7 @@ def try_task(spec: Spec, job_dir: Path | None, data_dir: Path | None) -> bool:
     trial = {
         "options": options,
         "welcome": make_welcome(spec, "trial").to_wire(),
-        "initial_weights": spec.task.initial_weights,
+        "initial_weights": spec.task.start_path,
         "has_client_privacy": spec.client_privacy is not None,
         "step_order": None if spec.strategy is None else asdict(spec.step_order),
         "epochs": spec.workload.epochs,

@@ -18,8 +18,10 @@ from fedcore.jobs.local.job_files import read_project
 from fedcore.jobs.local.launch import save_launch
 from fedcore.jobs.local.runner import Plan
 from fedcore.jobs.local.runs import RUNS
+from fedcore.jobs.local.start_model import find_start_model
 from fedcore.jobs.local.validation import check_draft_and_entrypoint
 from fedcore.runs.directory import RunDirectoryError, open_run_directory
+from fedcore.runs.event_reader import read_run_id
 from fedcore.runs.trackers import TrackerError, find_trackers
 from fedcore.simulation.job import simulate
 from fedcore.spec.loading import InvalidJobError
@@ -102,6 +104,10 @@ def open_plan(
     if is_remote and run_dir is None:
         run_dir = RUNS / job.metadata.name
 
+    # A run that has begun keeps the model that it has started from.
+    has_begun = run_dir is not None and bool(read_run_id(run_dir))
+    start_model = None if has_begun else find_start_model(job.spec.task)
+
     with ExitStack() as stack:
         try:
             find_trackers(options.trackers)
@@ -134,6 +140,7 @@ def open_plan(
             trackers=options.trackers,
             log_format=options.log_format,
             has_remote_workers=is_remote,
+            start_model=start_model,
         )
 
 

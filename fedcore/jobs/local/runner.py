@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedcore._util.process.launcher import Launcher
+    from fedcore.protocol.start_model import ModelLocation
     from fedcore.runs.directory import RunDirectory
     from fedcore.runs.summary import End, RunSummary
     from fedcore.spec import FederatedJob
@@ -99,6 +100,8 @@ class Plan:
     """Format of the processes' logs."""
     has_remote_workers: bool = False
     """Whether the workers join from other machines, instead of being started by this run."""
+    start_model: ModelLocation | None = None
+    """The model of the earlier run that the job names."""
 
     @property
     def url(self) -> str:
@@ -385,6 +388,8 @@ class _Runner:
             "gone_cause": gone_cause,
             "code": self._code,
         }
+        if self._plan.start_model is not None:
+            job_input["start_model"] = self._plan.start_model.model_dump()
         with self._reporting_write_errors():
             write_json(self._plan.directory.path / JOB_INPUT, job_input)
 

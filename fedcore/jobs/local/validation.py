@@ -74,7 +74,7 @@ def check_draft_and_entrypoint(
     problems = [_problem(draft, *problem) for problem in find_pod_problems(spec)]
 
     # A relative path of the initial weights starts at the job file, not where the processes run.
-    weights = spec.task.initial_weights
+    weights = spec.task.start_path
     if search_dir is not None and weights and not Path(weights).is_absolute():
         file = search_dir / weights
         if not file.is_file():

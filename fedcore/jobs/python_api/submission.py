@@ -84,8 +84,8 @@ def submit_locally(
         simulate(draft, usable_cores())
     job = check_draft(draft)
     # A relative path would start at the job file, which will be in the run directory.
-    if job.spec.task.initial_weights is not None:
-        weights = (project.folder or Path.cwd()) / job.spec.task.initial_weights
+    if job.spec.task.start_path is not None:
+        weights = (project.folder or Path.cwd()) / job.spec.task.start_path
         apply(draft, [("spec.task.initialWeights", str(weights))])
         job = check_draft(draft)
 

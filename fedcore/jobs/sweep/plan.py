@@ -95,6 +95,7 @@ class SweepPlan:
         self._request = request
         self._project = request.file.resolve().parent
         jobs = [_check_setting(request, setting, runner) for setting in request.settings]
+        _check_start_models(jobs)
         self.folder = request.folder or RUNS / f"sweep-{jobs[0].name}"
         self._job_hash = hash_file(request.file)
         # The resolved spec stands for these files.
@@ -107,7 +108,7 @@ class SweepPlan:
             # The number of cores does not change the result of a simulation.
             ignored = {"seed": True, "workers": {"replicas"} if job.spec.simulation else set()}
             spec = job.spec.model_dump(mode="json", exclude=ignored)  # type: ignore[arg-type]
-            start_file = self._project / (job.spec.task.initial_weights or "")
+            start_file = self._project / (job.spec.task.start_path or "")
             start_hash = hash_file(start_file) if start_file.is_file() else None
             for seed in request.seeds or [job.spec.seed]:
                 identity = json.dumps(
@@ -147,6 +148,17 @@ def _check_seeds(request: SweepRequest) -> None:
         if request.seeds and "spec.seed" in dict(request.shared + setting.assignments):
             raise JobError(
                 "spec.seed would be ignored, because seeds are given; remove one of them"
+            )
+
+
+def _check_start_models(jobs: Sequence[FederatedJob]) -> None:
+    """Raise `JobError` if runs that are compared or reused could start from different models."""
+    for job in jobs:
+        task = job.spec.task
+        if task.copies_start_model and task.initial_weights_sha256 is None:
+            raise JobError(
+                f"{task.initial_weights} may change between the runs of a sweep; set "
+                "spec.task.initialWeightsSha256 to the SHA-256 of the model"
             )
 
 

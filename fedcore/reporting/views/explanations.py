@@ -198,6 +198,11 @@ JOB_PROBLEMS = {
         "name one of the cluster's StorageClasses; the job also starts as soon as the cluster has "
         "a default one",
     ),
+    "NoStartModel": Explanation(
+        "the model that task.initialWeights names is not available",
+        "name a job that has succeeded and still has its storage; the operator retries "
+        "automatically",
+    ),
     "NoGangScheduler": Explanation(
         "the operator is set up for a gang scheduler that is not installed",
         "ask whoever installed the operator; it retries automatically",

@@ -10,6 +10,7 @@ import re
 import secrets
 import threading
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from tenacity import (
@@ -33,10 +34,10 @@ except ModuleNotFoundError:
     raise BucketError(f"s3:// needs the package obstore; {install_hint('s3')}") from None
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Callable, Collection, Iterator
     from pathlib import Path
 
-    from obstore import PutMode
+    from obstore import GetOptions, ObjectMeta, PutMode
 
 Reply = TypeVar("Reply")
 
@@ -115,6 +116,27 @@ class Bucket:
             return bytes(response.bytes()), tag
 
         return self._retry(read)
+
+    def read_pieces(self, key: str, piece_bytes: int) -> Iterator[bytes]:
+        """Yield the content of an object, which must exist and must not be replaced meanwhile."""
+
+        def head() -> ObjectMeta:
+            try:
+                return obstore.head(self._store, key)
+            except FileNotFoundError:
+                raise BucketError(f"{self.url}/{key} does not exist") from None
+
+        def read(start: int, end: int) -> bytes:
+            options: GetOptions = {"range": (start, end), "if_match": metadata["e_tag"]}
+            try:
+                return bytes(obstore.get(self._store, key, options=options).bytes())
+            except exceptions.PreconditionError:
+                raise BucketError(f"{self.url}/{key} was replaced while it was read") from None
+
+        metadata = self._retry(head)
+        size = metadata["size"]
+        for start in range(0, size, piece_bytes):
+            yield self._retry(partial(read, start, min(start + piece_bytes, size)))
 
     def tag(self, key: str) -> str | None:
         """Return the ETag of an object; None if it does not exist."""

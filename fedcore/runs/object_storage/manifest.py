@@ -22,6 +22,7 @@ from fedcore.protocol.run_files import (
     LEDGER,
     RESULTS,
     RETAINED,
+    START_MODEL,
     SUM,
     SUMMARY,
     VERSIONS,
@@ -40,12 +41,12 @@ PROBES = "checkpoints/probes"
 
 LOGS = (EVENTS, LEDGER)
 """Files that only grow while a coordinator runs."""
-STORED = (JOB, *LOGS, SUMMARY, VERSIONS, SUM, RESULTS)
+STORED = (JOB, *LOGS, SUMMARY, START_MODEL, VERSIONS, SUM, RESULTS)
 """Files and folders of a run directory that are kept in the bucket. Models and tables are generated
 from them."""
 _NAME = "|".join(
     [
-        *map(re.escape, (JOB, *LOGS, SUMMARY)),
+        *map(re.escape, (JOB, *LOGS, SUMMARY, START_MODEL)),
         rf"{VERSIONS}/({RETAINED}/)?\d+\.(json|safetensors|optimizer)",
         rf"({SUM}|{RESULTS})/[^./][^/]*",
     ]

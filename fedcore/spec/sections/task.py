@@ -14,6 +14,7 @@ from fedcore.protocol.disclosure import DATASET_NAME
 from fedcore.spec.analyses import BUILT_IN_ANALYSES, AnalysisName
 from fedcore.spec.field_types import WEEK_SECONDS, YEAR_SECONDS, Name, ObjectName
 from fedcore.spec.literals import MAX_PARAMETER_CHARS, Parameter, Word
+from fedcore.spec.model_source import SOURCE_RULES, check_source, is_path
 from fedcore.spec.rules import DEPENDENT_DEFAULT, broken_rule, rule, rules
 
 REQUIREMENT = r"""^[A-Za-z0-9][-A-Za-z0-9._,;<>=!~*+()'" \[\]]*$"""
@@ -133,13 +134,26 @@ class TaskSpec(Model):
     parameters: dict[Name, Parameter] = Field({}, max_length=64)
     """Values that are passed to the task, such as ``{lr: 0.1, layers: [64, 32]}``. The task gives
     them types with ``fedcore.tasks.parse_parameters``."""
-    initial_weights: str | None = Field(None, min_length=1, max_length=512)
-    """Safetensors file with the initial global model, on the coordinator's machine. Relative paths
-    are resolved against the job file. If unset, a worker initializes the model.
+    initial_weights: (
+        Annotated[
+            str,
+            Field(
+                min_length=1,
+                max_length=512,
+                json_schema_extra=rules(*(rule(*parts) for parts in SOURCE_RULES)),
+            ),
+            AfterValidator(check_source),
+        ]
+        | None
+    ) = None
+    """Safetensors file with the initial global model: a path, relative to the job file;
+    ``s3://BUCKET/KEY``; ``job:NAME`` for the final model of an earlier job of the same namespace,
+    or of a local run; or ``job:NAME/best`` for its best model. If NAME ends in ``*``, it means the
+    matching job that has succeeded last. If unset, a worker initializes the model.
     """
     initial_weights_sha256: str | None = Field(None, max_length=64, pattern="^[0-9a-f]{64}$")
-    """SHA-256 that this file must have. Sites approve it with the job; ``fedcore run`` fills it
-    in."""
+    """SHA-256 that this file must have. Sites approve it with the job; for a path,
+    ``fedcore run`` fills it in."""
     dataset: str | None = Field(None, max_length=63, pattern=DATASET_NAME)
     """Name of the dataset in each site's policy. It can be left out if a site offers only one."""
     disclosure: Literal["aggregate", "detailed"] | None = None
@@ -158,6 +172,17 @@ class TaskSpec(Model):
     after a restart. If unset, 300. Where saving would take over 3% of the time, a worker saves less
     often. It may be changed at any time, and applies from the next round on.
     """
+
+    @property
+    def start_path(self) -> str | None:
+        """``initialWeights`` if it is a path, and neither a URL nor a job."""
+        source = self.initial_weights
+        return source if source is not None and is_path(source) else None
+
+    @property
+    def copies_start_model(self) -> bool:
+        """Whether ``initialWeights`` is a URL or a job, from which the coordinator makes a copy."""
+        return self.initial_weights is not None and self.start_path is None
 
     @property
     def worker_entrypoint(self) -> str:

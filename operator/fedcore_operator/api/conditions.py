@@ -49,6 +49,7 @@ class Reason(StrEnum):
     POD_FORBIDDEN = "PodForbidden"
     NAME_CONFLICT = "NameConflict"
     NO_STORAGE_CLASS = "NoStorageClass"
+    NO_START_MODEL = "NoStartModel"
     NO_GANG_SCHEDULER = "NoGangScheduler"
     NO_KUEUE = "NoKueue"
     CANNOT_CONTINUE = "CannotContinue"

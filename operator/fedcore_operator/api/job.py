@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
 
+    from fedcore.spec.status import StartedFrom
+
 
 @dataclass(frozen=True, slots=True)
 class StoredJob:
@@ -61,6 +63,10 @@ class Job(StoredJob):
     """Public key by which sites identify the coordinator. Empty in a job without sites."""
     sites_until: datetime | None = None
     """When the next site's membership expires."""
+    started_from: StartedFrom | None = None
+    """The model that ``task.initialWeights`` means, if that names a URL or an earlier job."""
+    start_problem: str = ""
+    """Why it means none."""
 
 
 @dataclass(frozen=True, slots=True)

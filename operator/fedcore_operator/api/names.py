@@ -46,6 +46,10 @@ GATEWAY_LABELS = {"app.kubernetes.io/name": "fedcore", "app.kubernetes.io/compon
 
 RPC_PORT = 8470
 METRICS_PORT = 9464
+START_MODEL_PORT = 8471
+"""Open only while a coordinator waits for the model on an earlier job's volume."""
+READER = "reader"
+"""Role label and container of the pod that sends that model."""
 COORDINATOR_HOSTNAME = "coordinator"
 
 
@@ -63,6 +67,11 @@ def pod_name(job: StoredJob, index: int | None, attempt: int) -> str:
     """Return a pod's name; ``index`` is None for the coordinator."""
     process = Role.COORDINATOR if index is None else f"{Role.WORKER}-{index}"
     return f"{job.name}-{process}-{attempt}"
+
+
+def reader_name(job: StoredJob, attempt: int) -> str:
+    """Return the name of the pod that sends the initial model to an attempt of the coordinator."""
+    return f"{job.name}-{READER}-{attempt}"
 
 
 def run_name(job: StoredJob) -> str:

@@ -20,11 +20,13 @@ from fedcore_operator.controller.delivery import delivery_pod, is_volume_in_use
 from fedcore_operator.controller.exit_causes import has_ended
 from fedcore_operator.controller.kueue.quota import plan_workloads
 from fedcore_operator.controller.restarts import CREATE_RETRY, worker_entries
+from fedcore_operator.controller.start_model import current_reader, waiting_coordinator
 from fedcore_operator.controller.suspend import is_active, is_from_earlier_start
 from fedcore_operator.resources.checkpoint_volume import checkpoint_claim
 from fedcore_operator.resources.metadata import is_up_to_date, kind_and_name
 from fedcore_operator.resources.pod_group import add_gang_scheduler
 from fedcore_operator.resources.pods import coordinator_pod, resolve_images, worker_pod
+from fedcore_operator.resources.reader_pod import reader_pod
 from fedcore_operator.resources.worker_state import state_claim
 from fedcore_operator.resources.workload import add_admission
 
@@ -47,11 +49,11 @@ with a thousand workers must not hold up small ones."""
 
 @dataclass(frozen=True, slots=True)
 class Apply:
-    """Create an object other than a pod, or correct it."""
+    """Create an object other than a coordinator or a worker, or correct it."""
 
     manifest: Manifest
     corrects: bool = True
-    """False for a Workload, whose spec Kueue and its administrators may change."""
+    """False for a reader, and for a Workload, whose spec Kueue may change."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +125,7 @@ def plan_actions(
         for pod in _surplus_pods(status, job, observed, now)
         if pod.deletion_deadline is None
     ]
+    actions += _delete_readers(status, job, observed, now)
     actions += _update_job_input(status, children, observed)
     actions += _correct_workloads(status, job, observed, settings, now)
     actions += _correct_objects(children, observed, now, keep_policies=is_forbidden)
@@ -130,7 +133,34 @@ def plan_actions(
     if not is_forbidden:
         for pod in islice(_missing_pods(status, job, children, observed, now), MAX_NEW_PODS):
             actions.append(_create_pod(status, job, pod, children.job_input, settings))
+        actions += _missing_reader(status, job, observed, now)
     return tuple(actions)
+
+
+def _delete_readers(
+    status: Status, job: Job, observed: Observation, now: datetime
+) -> Iterator[Delete]:
+    """Yield the deletion of readers that no coordinator waits for, since they hold a claim."""
+    needed = None
+    if waiting_coordinator(status, observed) is not None:
+        needed = current_reader(status, job, observed)
+    for reader in observed.readers:
+        # One that has failed is created again, but not at once.
+        is_due_again = reader.has_failed and now >= reader.created_at + CREATE_RETRY
+        if (reader != needed or is_due_again) and not reader.deleting:
+            yield Delete("Pod", reader.name, reader.uid)
+
+
+def _missing_reader(
+    status: Status, job: Job, observed: Observation, now: datetime
+) -> Iterator[Apply]:
+    """Yield the creation of the pod that sends a waiting coordinator the model to start from."""
+    coordinator = waiting_coordinator(status, observed)
+    if coordinator is None or current_reader(status, job, observed) is not None:
+        return
+    if not _was_object_just_refused(observed, now):
+        manifest = reader_pod(job, status, coordinator.ip, coordinator.certificates)
+        yield Apply(manifest, corrects=False)
 
 
 def _surplus_pods(

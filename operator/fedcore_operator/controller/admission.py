@@ -36,6 +36,7 @@ from fedcore_operator.controller.continuation import START_OVER, asks_to_continu
 from fedcore_operator.controller.job_policy import forbidden_fields
 from fedcore_operator.controller.kueue.refusals import queue_problems
 from fedcore_operator.controller.observation import DryRunResult
+from fedcore_operator.controller.start_model import describe_start_problem
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -103,6 +104,8 @@ def _refusal(job: Job, settings: OperatorSettings) -> DryRunResult | None:
     """Return why a valid spec is refused without asking the API server; None if it is not."""
     if is_finished(job.status) and obstacle(job):
         return DryRunResult(Reason.CANNOT_CONTINUE, obstacle(job))
+    if problem := describe_start_problem(job):
+        return DryRunResult(Reason.NO_START_MODEL, problem)
     return _forbidden_change(job) or pod_refusal(job, settings) or _queue_refusal(job, settings)
 
 

@@ -77,6 +77,7 @@ def _finish(status: Status, job: Job, result: CoordinatorResult, now: datetime) 
         best=best,
         artifact=result.artifact,
         sha256=result.sha256,
+        best_sha256=result.best_sha256 or None,
         workers_with_state=result.workers_with_state,
     )
     status = status.model_copy(

@@ -67,6 +67,7 @@ def forbidden_fields(job: Job, settings: OperatorSettings) -> list[str]:
 
     policy = _Policy(settings)
     problems = [*_bucket_problems(job, profile), *_project_problems(job, settings)]
+    problems += _start_model_problems(job, profile, settings)
     if settings.templates != "any":
         problems += policy.problems(job)
         # If users may ship code anyway, other ways to run it need not be closed.
@@ -159,6 +160,21 @@ def _bucket_problems(job: Job, profile: Profile) -> Iterator[str]:
             f"spec.coordinator.{field} {forbidden}, so a job may set only its labels, placement "
             "and resources"
         )
+
+
+def _start_model_problems(job: Job, profile: Profile, settings: OperatorSettings) -> Iterator[str]:
+    """Yield why a job may not read the model in a bucket that it starts from."""
+    url = job.started_from and job.started_from.url
+    prefix = profile.bucket_prefix(job.namespace)
+    if not url or (prefix and url.startswith(prefix)):
+        return
+    # A job with credentials of its own may read anything but the buckets of profiles.
+    buckets = [other.bucket.rstrip("/") for other in settings.profiles.values() if other.bucket]
+    is_in_profile_bucket = any(url.startswith(f"{bucket}/") for bucket in buckets)
+    if _gives_credentials(profile) or is_in_profile_bucket:
+        rule = f"allows only locations below {prefix}" if prefix else "has no bucket"
+        name = profile_name(job)
+        yield f"spec.task.initialWeights: {url} is forbidden; the profile {name} {rule}"
 
 
 def _gives_credentials(profile: Profile) -> bool:

@@ -79,6 +79,7 @@ class Observation:
     """The flavors and the priority class of a job that has a queue."""
     read_errors: Mapping[ClusterObject, str] = field(default_factory=dict)
     """Why some of those cannot be read."""
+    readers: tuple[ReaderPod, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,6 +190,22 @@ class JobPod:
 
 
 @dataclass(frozen=True, slots=True)
+class ReaderPod:
+    """A pod that sends the model of an earlier job to the coordinator.
+
+    It reports only to the coordinator, and cannot end the job, so it needs no signature.
+    """
+
+    name: str
+    uid: str
+    created_at: datetime
+    deleting: bool
+    has_failed: bool
+    obstacle: str
+    """Why it has no node or cannot start, in Kubernetes' words."""
+
+
+@dataclass(frozen=True, slots=True)
 class PendingReason:
     """Why a container does not run yet."""
 
@@ -237,6 +254,7 @@ class CoordinatorResult:
     """Whether the final model was not evaluated, although workers could have done so."""
     artifact: str = ""
     sha256: str = ""
+    best_sha256: str = ""
     main_metric: str | None = None
     best_round: int | None = None
     best_value: float | None = None
@@ -299,6 +317,26 @@ def parse_pod(raw: Mapping[str, Any], job_uid: str) -> JobPod | None:
         ip=str(status.get("podIP") or ""),
         job_input=str(annotations.get(names.JOB_INPUT_ANNOTATION, "")),
         certificates=str(annotations.get(names.CERTIFICATES_ANNOTATION, "")),
+    )
+
+
+def parse_reader(raw: Mapping[str, Any], job_uid: str) -> ReaderPod | None:
+    """Parse a pod; None if it is not a reader of the job."""
+    metadata = raw["metadata"]
+    role = (metadata.get("labels") or {}).get(names.ROLE_LABEL)
+    if role != names.READER or controller_of(raw).get("uid") != job_uid:
+        return None
+    status = raw.get("status") or {}
+    container = _find(status.get("containerStatuses") or [], "name", names.READER)
+    scheduled = _find(status.get("conditions") or [], "type", "PodScheduled")
+    pending = _parse_pending(_state(container, "waiting"), (), scheduled)
+    return ReaderPod(
+        name=metadata["name"],
+        uid=metadata["uid"],
+        created_at=parse_time(metadata["creationTimestamp"]),
+        deleting="deletionTimestamp" in metadata,
+        has_failed=status.get("phase") == "Failed",
+        obstacle=_text(status, "message") if pending is None else pending.message,
     )
 
 
@@ -433,6 +471,7 @@ def _parse_result(report: Mapping[str, Any]) -> CoordinatorResult | None:
         metrics_missing=report.get("metrics_missing") is True,
         artifact=_text(report, "artifact"),
         sha256=_text(report, "sha256")[:64],
+        best_sha256=_text(report, "best_sha256")[:64],
         main_metric=_text(report, "main_metric") or None,
         best_round=_typed(report, "best_round", int),
         best_value=_typed(report, "best_value", float),
@@ -463,7 +502,11 @@ def parse_summary(raw: Any) -> SummaryStatus | None:
     if degradation is not None and not all(text.isprintable() for _, text in degradation):
         degradation = None
     return SummaryStatus(
-        rounds=summary.rounds, caveats=caveats, degradation=degradation, resumption=resumption
+        rounds=summary.rounds,
+        caveats=caveats,
+        degradation=degradation,
+        resumption=resumption,
+        start_sha256=summary.start_sha256,
     )
 
 

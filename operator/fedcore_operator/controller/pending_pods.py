@@ -23,6 +23,7 @@ from fedcore_operator.api.profiles import profile_name
 from fedcore_operator.controller.exit_causes import has_ended, is_lost
 from fedcore_operator.controller.progress import bucket_problem, run_has_ended
 from fedcore_operator.controller.restarts import current_workers
+from fedcore_operator.controller.start_model import describe_reader_problem
 from fedcore_operator.controller.suspend import is_active, why_inactive
 
 if TYPE_CHECKING:
@@ -74,6 +75,10 @@ def coordinator_problem(
         return process_problem(None, Reason.JOB_FORBIDDEN, f"{name} is not created")
     if pod is not None and pod.ready:
         return None
+
+    cause = describe_reader_problem(status, job, observed)
+    if cause:
+        return process_problem(None, Reason.NO_START_MODEL, cause)
 
     # A coordinator that runs is not ready until it has reached its bucket.
     cause = bucket_problem(status, observed, now)

@@ -53,6 +53,7 @@ from fedcore_operator.controller.restarts import (
 )
 from fedcore_operator.controller.scale_down import remove_workers
 from fedcore_operator.controller.scheduling_gates import set_gated
+from fedcore_operator.controller.start_model import note_copy
 from fedcore_operator.controller.suspend import (
     is_active,
     reopen,
@@ -149,6 +150,7 @@ def _before_end(
     """Decide about a job that had not ended when it was read."""
     stored = job.status
     status = _next_status(status, job, observed, settings, now)
+    status = note_copy(status, job)
     status = status.model_copy(
         update={"observed_resume_count": job.spec.resume_count, "phase": phase(status)}
     )

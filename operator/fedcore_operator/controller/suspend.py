@@ -50,6 +50,7 @@ def start(status: Status, job: Job, now: datetime) -> Status:
             "start_time": now,
             "checkpoint_claim": mounted_claim(job),
             "checkpoint_url": job.spec.coordinator.checkpoint.url,
+            "started_from": job.started_from,
         }
     )
 

@@ -14,14 +14,14 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any
 
-from fedcore_operator.api.names import Role
+from fedcore_operator.api.names import START_MODEL_PORT, Role
 from fedcore_operator.api.profiles import profile_name
 from fedcore_operator.resources.project import shipped_weights
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from fedcore.spec.status import Ending
+    from fedcore.spec.status import Ending, StartedFrom
     from fedcore_operator.api.job import Job
 
 
@@ -68,11 +68,21 @@ def job_input(job: Job, given_up: Iterable[int], ending: Ending | None) -> str:
     weights = shipped_weights(job)
     if weights is not None:
         data["spec"]["task"]["initialWeights"] = weights
+    if job.started_from is not None:
+        data["start_model"] = _model_location(job.started_from)
     if job.status.continuation is not None:
         data["continuations"] = job.status.continuation.count
     if ending is not None:
         data["end"] = {"reason": ending.reason, "message": ending.message}
     return json.dumps(data, separators=(",", ":"), sort_keys=True)
+
+
+def _model_location(started_from: StartedFrom) -> dict[str, Any]:
+    """Return the fields of a `fedcore.protocol.start_model.ModelLocation`."""
+    location = started_from.model_dump(include={"job", "uid", "sha256", "url"}, exclude_none=True)
+    if started_from.volume is not None:
+        location["port"] = START_MODEL_PORT
+    return location
 
 
 def _code(job: Job) -> str:

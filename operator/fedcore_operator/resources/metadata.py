@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from fedcore.spec import API_VERSION, KIND
-from fedcore_operator.api.names import FIELD_MANAGER, JOB_LABEL, ROLE_LABEL, Role
+from fedcore_operator.api.names import FIELD_MANAGER, JOB_LABEL, ROLE_LABEL
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -51,7 +51,7 @@ def child_metadata(job: StoredJob, name: str, labels: Mapping[str, str] | None =
     }
 
 
-def selector(job: StoredJob, role: Role) -> dict[str, str]:
+def selector(job: StoredJob, role: str) -> dict[str, str]:
     """Return the labels that select a job's pods of a role, whatever their attempt."""
     return {JOB_LABEL: job.name, ROLE_LABEL: str(role)}
 

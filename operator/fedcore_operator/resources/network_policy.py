@@ -10,6 +10,9 @@ the workers, and the coordinator's if it has a strategy.
 
 A coordinator with a bucket may reach DNS. The way to the bucket needs a rule of the profile or a
 policy of the user's: otherwise any job could open a way out of the cluster by naming one.
+
+If the job starts from a model on an earlier job's volume, the pod that reads it may reach one port
+of the coordinator, and nothing else.
 """
 
 from __future__ import annotations
@@ -18,7 +21,15 @@ import re
 from ipaddress import ip_address
 from typing import TYPE_CHECKING
 
-from fedcore_operator.api.names import GATEWAY_LABELS, METRICS_PORT, OPERATOR_LABELS, RPC_PORT, Role
+from fedcore_operator.api.names import (
+    GATEWAY_LABELS,
+    METRICS_PORT,
+    OPERATOR_LABELS,
+    READER,
+    RPC_PORT,
+    START_MODEL_PORT,
+    Role,
+)
 from fedcore_operator.api.profiles import find_profile
 from fedcore_operator.resources.metadata import Manifest, child_metadata, selector
 from fedcore_operator.resources.project import may_install
@@ -53,7 +64,8 @@ def network_policies(job: Job, settings: OperatorSettings) -> tuple[Manifest, ..
     index_rules = settings.project_index_egress if may_install(job, settings) else []
     strategy_rules = index_rules if job.spec.strategy is not None else []
     coordinator_egress = list(profile.coordinator.egress)
-    if strategy_rules or job.spec.coordinator.checkpoint.url is not None:
+    start_url = job.started_from and job.started_from.url
+    if strategy_rules or job.spec.coordinator.checkpoint.url or start_url:
         coordinator_egress.append(dns_rule(settings))
     coordinator_egress += strategy_rules
 
@@ -64,9 +76,18 @@ def network_policies(job: Job, settings: OperatorSettings) -> tuple[Manifest, ..
         *profile.workers.egress,
         *index_rules,
     ]
+
+    # What the reader of an earlier job's volume may reach.
+    reader_policies = []
+    if job.started_from is not None and job.started_from.volume is not None:
+        ports = _ports("TCP", START_MODEL_PORT)
+        coordinator_ingress.append({"from": [_pods_of(job, READER)], "ports": ports})
+        reader_egress = [{"to": [_pods_of(job, Role.COORDINATOR)], "ports": ports}]
+        reader_policies.append(_policy(job, READER, READER, [], reader_egress))
     return (
         _policy(job, "coordinator", Role.COORDINATOR, coordinator_ingress, coordinator_egress),
         _policy(job, "workers", Role.WORKER, [], worker_egress),
+        *reader_policies,
     )
 
 
@@ -89,7 +110,7 @@ def name_server_peers(resolv_conf: str) -> list[Manifest]:
 
 
 def _policy(
-    job: Job, suffix: str, role: Role, ingress: list[Manifest], egress: list[Manifest]
+    job: Job, suffix: str, role: str, ingress: list[Manifest], egress: list[Manifest]
 ) -> Manifest:
     return {
         "apiVersion": "networking.k8s.io/v1",
@@ -104,7 +125,7 @@ def _policy(
     }
 
 
-def _pods_of(job: Job, role: Role) -> Manifest:
+def _pods_of(job: Job, role: str) -> Manifest:
     return {"podSelector": {"matchLabels": selector(job, role)}}
 
 

@@ -97,14 +97,15 @@ def coordinator_pod(
     if settings.metrics_monitored:
         env["FEDCORE_METRICS_MONITORED"] = "1"
 
+    # Reading a large checkpoint is slow, and waiting for the model of an earlier job even more so.
+    startup_seconds = 3600 if job.spec.task.copies_start_model else 300
     container = {
         **_container(Role.COORDINATOR, images.coordinator, profile.coordinator, env),
         "ports": [
             {"name": "rpc", "containerPort": names.RPC_PORT, "protocol": "TCP"},
             {"name": "metrics", "containerPort": names.METRICS_PORT, "protocol": "TCP"},
         ],
-        # Allow five minutes to start, because reading a large checkpoint is slow.
-        "startupProbe": _probe("/readyz", period=1, failures=300),
+        "startupProbe": _probe("/readyz", period=1, failures=startup_seconds),
         "readinessProbe": _probe("/readyz", period=5, failures=3),
         "livenessProbe": _probe("/healthz", period=10, failures=3),
     }

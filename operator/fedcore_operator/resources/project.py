@@ -99,7 +99,7 @@ def may_install(job: Job, settings: OperatorSettings) -> bool:
 
 def shipped_weights(job: Job) -> str | None:
     """Return the coordinator's path of ``task.initialWeights``, if it is in the project."""
-    path = job.spec.task.initial_weights
+    path = job.spec.task.start_path
     if job.spec.project is None or path is None or posixpath.isabs(path):
         return None
     return posixpath.join(_WORK_DIR, "project", path)

@@ -219,7 +219,7 @@ class Executor:
         if response.status.code == 404:
             result, response = await self._create(job, manifest)
         else:
-            result = _ownership(job, manifest["kind"], response)
+            result = _ownership(job, manifest, response)
 
         exists = result is CreateResult.ALREADY_CREATED
         if exists and corrects and not is_up_to_date(response.body, manifest):
@@ -319,7 +319,7 @@ class Executor:
         existing = await self._send(self._kube.get(manifest))
         if existing.status.code == 404:
             return CreateResult.TRY_AGAIN, existing  # deleted between the two requests
-        return _ownership(job, manifest["kind"], existing), existing
+        return _ownership(job, manifest, existing), existing
 
     async def _send(self, request: Awaitable[ApiResponse]) -> ApiResponse:
         async with self._slots:
@@ -338,7 +338,7 @@ def _result(response: ApiResponse) -> CreateResult:
     return result
 
 
-def _ownership(job: StoredJob, kind: str, existing: ApiResponse) -> CreateResult:
+def _ownership(job: StoredJob, manifest: Manifest, existing: ApiResponse) -> CreateResult:
     """Return the result of creating an object that exists already, given the response to a read."""
     _expect_success(existing)
     metadata = existing.body["metadata"]
@@ -346,14 +346,15 @@ def _ownership(job: StoredJob, kind: str, existing: ApiResponse) -> CreateResult
     if owner.get("uid") == job.uid:
         # Anyone who may create pods can name the job as their owner. A pod with a wrong signature
         # is dealt with as one of an old authority.
-        if kind == "Pod" and SIGNATURE_ANNOTATION not in metadata.get("annotations", {}):
+        is_signed = SIGNATURE_ANNOTATION in manifest["metadata"].get("annotations", {})
+        if is_signed and SIGNATURE_ANNOTATION not in metadata.get("annotations", {}):
             return CreateResult.NAME_TAKEN
         return CreateResult.ALREADY_CREATED
     if owner.get("kind") == KIND and owner.get("name") == job.name:
         return CreateResult.TRY_AGAIN  # it is left over from an earlier job of this name
 
     # A claim that outlives its job has no owner, but a label.
-    is_retained = kind == "PersistentVolumeClaim" and not owner
+    is_retained = manifest["kind"] == "PersistentVolumeClaim" and not owner
     if is_retained and metadata.get("labels", {}).get(UID_LABEL) == job.uid:
         return CreateResult.ALREADY_CREATED
     return CreateResult.NAME_TAKEN

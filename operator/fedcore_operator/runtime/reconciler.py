@@ -14,16 +14,18 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Literal
 
 from fedcore._util.process.log import log_event, log_failure
+from fedcore.spec import KIND
 from fedcore_operator.api.conditions import is_finished
 from fedcore_operator.api.job import Job, last_accepted, parse_job, with_sites
 from fedcore_operator.api.names import workload_name
 from fedcore_operator.api.profiles import with_bucket
+from fedcore_operator.api.start_model import needs_other_jobs, with_start_model
 from fedcore_operator.clients.event_recorder import EventRecorder
 from fedcore_operator.controller.admission import needs_dry_run, storage_problem
 from fedcore_operator.controller.api_responses import dry_run_result, error_class
 from fedcore_operator.controller.events import recent_events
 from fedcore_operator.controller.kueue.admission import find_request, objects_to_read
-from fedcore_operator.controller.observation import JobPods, Observation
+from fedcore_operator.controller.observation import JobPods, Observation, parse_reader
 from fedcore_operator.controller.progress import belongs_to, poll_address
 from fedcore_operator.controller.reconcile import reconcile
 from fedcore_operator.controller.signatures import parse_signed_pod
@@ -287,12 +289,15 @@ class Reconciler:
         """Return the job with its bucket and sites, and all else that the decision depends on."""
         credentials = self._executor.credentials
         pods = []
+        readers = []
         objects = []
         for child in self._cache.children(key):
             if child["kind"] == "Pod":
                 signature = credentials.pod_signature(job.uid, child["metadata"]["name"])
                 if pod := parse_signed_pod(child, job.uid, signature):
                     pods.append(pod)
+                elif reader := parse_reader(child, job.uid):
+                    readers.append(reader)
             elif controller_of(child).get("uid") == job.uid:
                 objects.append(child)
 
@@ -320,15 +325,26 @@ class Reconciler:
             last_accepted=accepted,
             cluster_objects=cluster_objects,
             read_errors=read_errors,
+            readers=tuple(readers),
         )
 
     async def _resolve(self, job: Job, now: datetime) -> Job:
-        """Return the job with what its profile and the FederatedSites add to its spec."""
+        """Return the job with what its profile, earlier jobs and the FederatedSites add to it."""
         job = with_bucket(job, self._settings.profiles)
+        others = await self._read_jobs(job.namespace) if needs_other_jobs(job) else []
+        job = with_start_model(job, others)
         if not job.spec.workers.sites:
             return job
         registered = await self.sites.read(job.namespace)
         return with_sites(job, registered, self._executor.credentials.coordinator_key(job), now)
+
+    async def _read_jobs(self, namespace: str) -> list[StoredJob]:
+        """Read the jobs of a namespace. The cache may not know yet that the last one has ended."""
+        async with self._reads:
+            response = await self._kube.list_all(KIND, namespace)
+            if not response.ok:
+                raise ApiRequestError(response.status.message, response.status.code)
+            return [parse_job(raw) for raw in response.body["items"]]
 
     async def _dry_run(self, job: Job) -> DryRunResult | None:
         """Return the API server's first refusal of an object that the job needs, if any."""

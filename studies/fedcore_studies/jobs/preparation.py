@@ -104,6 +104,11 @@ def _pin_start_weights(project: PreparedProject, folder: Path) -> None:
     task = project.spec.task
     if task.initial_weights is None or task.initial_weights_sha256 is not None:
         return
+    if task.copies_start_model:
+        problem = (
+            f"sites approve the model by its SHA-256; set it to that of {task.initial_weights}"
+        )
+        raise_problems(project.draft, [("task.initialWeightsSha256", problem)])
     # An absolute path may name a file that only the coordinator has.
     if not posixpath.isabs(task.initial_weights):
         digest = hash_file(folder / task.initial_weights)

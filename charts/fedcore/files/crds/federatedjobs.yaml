@@ -122,12 +122,17 @@ spec:
                     default: {}
                     x-kubernetes-preserve-unknown-fields: true
                   initialWeights:
-                    description: Safetensors file with the initial global model, on the coordinator's machine. Relative paths are resolved against the job file. If unset, a worker initializes the model.
+                    description: 'Safetensors file with the initial global model: a path, relative to the job file; ``s3://BUCKET/KEY``; ``job:NAME`` for the final model of an earlier job of the same namespace, or of a local run; or ``job:NAME/best`` for its best model. If NAME ends in ``*``, it means the matching job that has succeeded last. If unset, a worker initializes the model.'
                     type: string
                     minLength: 1
                     maxLength: 512
+                    x-kubernetes-validations:
+                    - message: a URL must be s3://BUCKET/KEY; the key may contain letters, digits and _ . = - /, and none of its parts may start with a dot
+                      rule: '!self.startsWith(''s3://'') || self.matches(''^s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/[A-Za-z0-9_][A-Za-z0-9_.=-]*)+$'')'
+                    - message: a job must be job:NAME or job:NAME/best, where NAME is a job of the same namespace and may end in *
+                      rule: '!self.startsWith(''job:'') || self.matches(''^job:[A-Za-z0-9][A-Za-z0-9_.-]*[*]?(/best)?$'')'
                   initialWeightsSha256:
-                    description: SHA-256 that this file must have. Sites approve it with the job; ``fedcore run`` fills it in.
+                    description: SHA-256 that this file must have. Sites approve it with the job; for a path, ``fedcore run`` fills it in.
                     type: string
                     pattern: ^[0-9a-f]{64}$
                     maxLength: 64
@@ -1439,6 +1444,43 @@ spec:
                 description: Labels, placement and resources of the pod with which a client reads the claim, as JSON.
                 type: string
                 maxLength: 1048576
+              startedFrom:
+                description: The model that the job starts from, if ``task.initialWeights`` names a URL or an earlier job. It is chosen once, when the job starts.
+                type: object
+                properties:
+                  job:
+                    description: Name of the earlier job. Empty if the spec names a URL.
+                    type: string
+                    maxLength: 253
+                  uid:
+                    description: UID of that job.
+                    type: string
+                    maxLength: 128
+                  sha256:
+                    description: SHA-256 of the model. For a URL, it may be empty until the coordinator has read it.
+                    type: string
+                    maxLength: 64
+                  url:
+                    description: Location of the model, if it is in a bucket.
+                    type: string
+                    maxLength: 512
+                  volume:
+                    description: Location of the model, if it is on a volume. Unset once the job has stored its own copy.
+                    type: object
+                    properties:
+                      claim:
+                        description: Name of the PersistentVolumeClaim.
+                        type: string
+                        maxLength: 253
+                      path:
+                        description: Path of the model in the volume.
+                        type: string
+                        maxLength: 512
+                      reader:
+                        description: The ``status.reader`` of that job.
+                        type: string
+                        maxLength: 1048576
+                    required: [claim, path, reader]
               gangScheduler:
                 description: Scheduler that places a quorum of the workers at once. It is chosen when the job starts, resumes or continues.
                 type: string
@@ -2109,6 +2151,11 @@ spec:
                         type: string
                         maxLength: 1024
                     required: [reason]
+                  startSha256:
+                    description: SHA-256 of the model that it has copied from a URL or an earlier job, and started from.
+                    type: string
+                    pattern: ^[0-9a-f]{64}$
+                    maxLength: 64
               ending:
                 description: The operator's request to the coordinator to end the job.
                 type: object
@@ -2187,6 +2234,10 @@ spec:
                     maxLength: 512
                   sha256:
                     description: SHA-256 of that file.
+                    type: string
+                    maxLength: 64
+                  bestSha256:
+                    description: SHA-256 of best.safetensors, if the job has a best model.
                     type: string
                     maxLength: 64
                   workersWithState:
