@@ -48,6 +48,7 @@ nav:
           - Evaluate a model during training: guides/evaluation.md
           - Watch a run and read its report: guides/reports.md
           - Resume a run or add rounds: guides/continue.md
+          - Start from a model: guides/start-from-a-model.md
           - Simulate many clients with non-IID data: guides/simulation.md
           - Choose an algorithm: guides/algorithms.md
           - Compare settings: guides/sweeps.md

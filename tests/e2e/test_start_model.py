@@ -80,7 +80,8 @@ def site():
             "ports": [{"port": store.port}],
         }
         env = [{"name": name, "value": value} for name, value in variables.items()]
-        stored = {"bucket": ROOT, "coordinator": {"env": env, "egress": [egress]}}
+        coordinator = {"env": env, "egress": [egress]}
+        stored = {"namespaces": ["*"], "bucket": ROOT, "coordinator": coordinator}
         cluster.helm(
             "install",
             "fedcore",
@@ -235,7 +236,7 @@ def test_nothing_of_another_namespace_is_a_source(team, tmp_path):
         key = url.removeprefix(f"{ROOT}/")
         for source in (f"job:{namespace}/marker", f"{own}/../{key}", f"{own}/%2E%2E/{key}"):
             manifest = team.write_job("refused", source, profile="stored")
-            with pytest.raises(ClusterError, match="a (job|URL) must be"):
+            with pytest.raises(ClusterError, match=r"a (job|URL) must be"):
                 team.cluster.apply(manifest, namespace=team.namespace)
         assert team.cluster.get("pods", f"--namespace={team.namespace}")["items"] == []
 
