@@ -51,6 +51,7 @@ def start(status: Status, job: Job, now: datetime) -> Status:
             "checkpoint_claim": mounted_claim(job),
             "checkpoint_url": job.spec.coordinator.checkpoint.url,
             "profile_defaults": job.profile_defaults,
+            "started_from": job.started_from,
         }
     )
 
