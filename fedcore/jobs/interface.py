@@ -46,6 +46,8 @@ class RunRequest:
     validation_sites: tuple[str, ...] = ()
     may_rename: bool = False
     """Whether the job gets a number if its name is taken. Only on a cluster are names unique."""
+    keep_jobs: int | None = None
+    """How many earlier jobs with the same ``generateName`` a cluster keeps. None keeps all."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -334,6 +334,18 @@ def run(
             help="Print the objects as YAML, without contacting the cluster.",
         ),
     ] = False,
+    keep_jobs: Annotated[
+        int | None,
+        typer.Option(
+            min=0,
+            metavar="N",
+            rich_help_panel=CLUSTER,
+            help=(
+                "Submit only if the jobs with the same metadata.generateName have ended. Then "
+                "delete them, except for the newest N and the last successful one."
+            ),
+        ),
+    ] = None,
 ) -> None:
     """Run a job, and follow it until it ends.
 
@@ -348,6 +360,8 @@ def run(
     is_followed = not (detach or dry_run)
     if not is_followed and (json or verbose):
         raise typer.BadParameter("the job is not followed", param_hint="--json / --verbose")
+    if dry_run and keep_jobs is not None:
+        raise typer.BadParameter("choose one of them", param_hint="--dry-run / --keep-jobs")
     is_local = context.obj["on"] in {None, "local"}
     if is_local and (sites or validation_sites):
         require_extension("a job with sites")
@@ -361,7 +375,11 @@ def run(
             from fedcore.reporting.views.choose_view import ViewOptions
 
         request = RunRequest(
-            job or Path(), overrides, split_names(sites), split_names(validation_sites)
+            job or Path(),
+            overrides,
+            split_names(sites),
+            split_names(validation_sites),
+            keep_jobs=keep_jobs,
         )
         if dry_run:
             raise typer.Exit(_print_manifests(context, request, log_format))

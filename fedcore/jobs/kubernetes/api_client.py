@@ -1,9 +1,10 @@
-"""Send GET requests to the Kubernetes API through a Unix socket."""
+"""Send GET requests to the Kubernetes API."""
 
 from __future__ import annotations
 
 import json
 import socket
+from abc import ABC, abstractmethod
 from http.client import HTTPConnection, HTTPException, HTTPResponse
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
@@ -14,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
     from pathlib import Path
 
-_SECONDS = 30.0
+REQUEST_SECONDS = 30.0
 _MAX_ERROR_BYTES = 65_536
 
 
@@ -29,20 +30,24 @@ class _SocketConnection(HTTPConnection):
         self.sock.connect(str(self._path))
 
 
-class Http:
+class Http(ABC):
     """Client of the API server.
 
     Parameters
     ----------
-    find_socket : callable
-        Returns the path of the socket. It is called for each request, so it can start a proxy.
     context : str
         Name of the kubeconfig context, for error messages.
     """
 
-    def __init__(self, find_socket: Callable[[], Path], context: str) -> None:
-        self._find_socket = find_socket
+    def __init__(self, context: str) -> None:
         self.context = context
+
+    @abstractmethod
+    def _connect(self, seconds: float | None) -> HTTPConnection:
+        """Return a connection for one request."""
+
+    def _headers(self) -> dict[str, str]:
+        return {}
 
     def get(self, path: str, **query: str) -> dict[str, Any]:
         """Return the object or list at a path.
@@ -52,7 +57,7 @@ class Http:
         ApiError
             It does not exist, access is denied, or the cluster is unreachable.
         """
-        connection, response = self._ask(path, query, _SECONDS)
+        connection, response = self._ask(path, query, REQUEST_SECONDS)
         try:
             answer = json.loads(response.read())
         except (OSError, HTTPException, ValueError) as error:
@@ -84,9 +89,9 @@ class Http:
     def _ask(
         self, path: str, query: Mapping[str, str], seconds: float | None
     ) -> tuple[HTTPConnection, HTTPResponse]:
-        connection = _SocketConnection(self._find_socket(), seconds)
+        connection = self._connect(seconds)
         try:
-            connection.request("GET", f"{path}?{urlencode(query)}")
+            connection.request("GET", f"{path}?{urlencode(query)}", headers=self._headers())
             response = connection.getresponse()
             if response.status == 200:
                 return connection, response
@@ -122,3 +127,18 @@ class Http:
 
     def _unreachable(self, why: str) -> ApiError:
         return ApiError(f"the cluster of context {self.context} cannot be reached: {why}", code=0)
+
+
+class ProxyHttp(Http):
+    """Client that goes through the Unix socket of ``kubectl proxy``, which logs in.
+
+    ``find_socket`` returns the socket's path. It is called for each request, so it can start the
+    proxy.
+    """
+
+    def __init__(self, find_socket: Callable[[], Path], context: str) -> None:
+        super().__init__(context)
+        self._find_socket = find_socket
+
+    def _connect(self, seconds: float | None) -> HTTPConnection:
+        return _SocketConnection(self._find_socket(), seconds)

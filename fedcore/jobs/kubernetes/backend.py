@@ -15,6 +15,7 @@ from fedcore.jobs.kubernetes.kubectl import Kubectl
 from fedcore.jobs.kubernetes.logs import read_logs
 from fedcore.jobs.kubernetes.resume import resume, suspend
 from fedcore.jobs.kubernetes.run_copy import copy_run, fetch_events, running_coordinator
+from fedcore.jobs.kubernetes.series import delete_surplus, read_earlier_jobs
 from fedcore.jobs.kubernetes.snapshot import spec_in_effect, take_snapshot
 from fedcore.jobs.kubernetes.status_events import events_between
 from fedcore.jobs.kubernetes.status_summary import summarize_status
@@ -67,7 +68,13 @@ class KubernetesBackend:
         submission = self._prepare(request, self._find_sites)
         metadata = submission.job["metadata"]
         source = self._source(metadata["name"], metadata.get("namespace"))
-        submit(source, submission)
+        if request.keep_jobs is None:
+            submit(source, submission)
+        else:
+            # Nothing is deleted for a job that is refused.
+            earlier = read_earlier_jobs(source, submission.job)
+            submit(source, submission)
+            delete_surplus(source, earlier, request.keep_jobs, submission.job)
         job = self._open_job(source)
         job.on_stored(submission.job)
         return job

@@ -7,6 +7,9 @@ Python client (126 MB, its own implementation of exec plugins), and one kubectl 
 
 The proxy allows only reads, and ends with this process even if that is killed. Everything else,
 such as creating a pod, runs a kubectl command of its own.
+
+A pod without kubectl can still read, and create and delete jobs:
+`fedcore.jobs.kubernetes.service_account`.
 """
 
 from __future__ import annotations
@@ -26,13 +29,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedcore.jobs.errors import UNREACHABLE, JobError
-from fedcore.jobs.kubernetes.api_client import Http
+from fedcore.jobs.kubernetes.api_client import Http, ProxyHttp
+from fedcore.jobs.kubernetes.service_account import ServiceAccountHttp, pod_namespace
+from fedcore.spec import API_VERSION, KIND
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
 _SECONDS = 30
-_POD_NAMESPACE_FILE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
+_DELETE_SECONDS = 300
 _GUARD = 'trap "" INT; "$@" & child=$!; exec >/dev/null; read -r _; kill "$child"'
 """Stops the child when standard input is closed, which happens when this process ends. Both ignore
 Ctrl-C, which this process handles."""
@@ -69,7 +74,20 @@ class Kubectl:
 
     @cached_property
     def _resolved(self) -> Target:
+        if self._direct_http is not None:
+            return Target(self.target.namespace or pod_namespace())
         return _resolve(self.target)
+
+    @cached_property
+    def _direct_http(self) -> ServiceAccountHttp | None:
+        """The client of a pod that has no kubectl; None anywhere else."""
+        if shutil.which("kubectl") is not None or pod_namespace() is None:
+            return None
+        # A kubeconfig may mean another cluster than this pod's, and only kubectl can read it.
+        has_kubeconfig = "KUBECONFIG" in os.environ or Path("~/.kube/config").expanduser().exists()
+        if has_kubeconfig or self.target.flags:
+            return None
+        return ServiceAccountHttp("in-cluster")
 
     @cached_property
     def _proxy(self) -> _ApiProxy:
@@ -88,7 +106,7 @@ class Kubectl:
     @property
     def http(self) -> Http:
         """Client for reading from the API server."""
-        return Http(self._proxy.socket, self.context)
+        return self._direct_http or ProxyHttp(self._proxy.socket, self.context)
 
     def close(self) -> None:
         """Stop the proxy, if it runs. The next read starts another."""
@@ -100,6 +118,8 @@ class Kubectl:
 
         Its options come first, because ``arguments`` may contain ``--``.
         """
+        if self._direct_http is not None:
+            raise JobError("this command needs kubectl, which was not found on PATH")
         return ["kubectl", *self._resolved.flags, f"--namespace={self.namespace}", *arguments]
 
     def run(self, *arguments: str, stdin: str = "", seconds: float = _SECONDS) -> str:
@@ -108,6 +128,24 @@ class Kubectl:
         if process.returncode != 0:
             raise JobError(_error_text(process.stderr), UNREACHABLE)
         return process.stdout
+
+    def create(self, manifest: dict[str, Any], *, dry_run: bool = False) -> str:
+        """Create a job or a ConfigMap, and return it as JSON. Raise `JobError` if it is refused."""
+        if self._direct_http is not None:
+            return self._direct_http.create(manifest, self.namespace, dry_run=dry_run)
+        options = ["--filename=-", "--output=json"]
+        if dry_run:
+            options.append("--dry-run=server")
+        return self.run("create", *options, stdin=json.dumps(manifest))
+
+    def delete_job(self, name: str) -> None:
+        """Delete a job if it exists, and wait until it is gone with all that it owns."""
+        if self._direct_http is not None:
+            job = {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": name}}
+            self._direct_http.delete(job, self.namespace, _DELETE_SECONDS)
+            return
+        options = ("--cascade=foreground", "--ignore-not-found")
+        self.run("delete", f"federatedjobs.fedcore.dev/{name}", *options, seconds=_DELETE_SECONDS)
 
 
 def _run(
@@ -137,9 +175,9 @@ def _resolve(target: Target) -> Target:
     view = _run(["kubectl", "config", "view", "--minify", "--output=json", *target.flags])
     if view.returncode != 0:
         # Without a context, kubectl in a pod uses the pod's ServiceAccount.
-        is_in_pod = "KUBERNETES_SERVICE_HOST" in os.environ and _POD_NAMESPACE_FILE.is_file()
+        is_in_pod = pod_namespace() is not None
         if is_in_pod and not target.flags and "current-context" in view.stderr:
-            return Target(target.namespace or _POD_NAMESPACE_FILE.read_text("utf-8").strip())
+            return Target(target.namespace or pod_namespace())
         raise JobError(_describe_missing_context(target, view.stderr))
     # With --minify, the selected context is the only one.
     entry: dict[str, Any] = json.loads(view.stdout)["contexts"][0]

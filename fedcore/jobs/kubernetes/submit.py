@@ -28,6 +28,7 @@ from fedcore.jobs.kubernetes.api_refusals import (
     is_namespace_missing,
     without_stdin,
 )
+from fedcore.jobs.kubernetes.series import generate_name
 from fedcore.jobs.preparation import announce, prepare_project, refusing_project
 from fedcore.spec import ProjectSpec
 from fedcore.spec.field_types import MAX_JOB_NAME_LENGTH
@@ -50,7 +51,6 @@ base64, and that may have 256 KiB."""
 _ACCEPT_SECONDS = 30.0
 _COLLECT_SECONDS = 10.0
 """Time for Kubernetes to delete the ConfigMaps of an earlier job."""
-_DELETE_SECONDS = 300.0
 _POLL_SECONDS = 0.5
 
 
@@ -86,8 +86,10 @@ def prepare(
     project = prepare_project(
         request, lambda draft: _find_members(draft, request, find_sites), for_cluster=True
     )
-    if request.may_rename:
-        metadata = project.draft.data["metadata"]
+    metadata = project.draft.data["metadata"]
+    if project.draft.name_prefix is not None:
+        metadata["name"] = generate_name(project.draft.name_prefix)
+    elif request.may_rename:
         metadata["name"] = _free_name(metadata["name"], find_job_names(metadata.get("namespace")))
     submission = _attach_files(project, messenger)
     if uncovered := describe_uncovered_workers(project.spec):
@@ -271,7 +273,7 @@ def submit(source: JobSource, submission: Submission) -> None:
     kubectl = source.kubectl
     name = source.name
     # A job must not start for a user who cannot give it its files.
-    create(kubectl, submission.config_maps[0], "--dry-run=server")
+    create(kubectl, submission.config_maps[0], dry_run=True)
     job = create(kubectl, submission.job)
     if job is None:
         words = ["kubectl", "delete", "federatedjob", name, *source.location_options()]
@@ -284,7 +286,7 @@ def submit(source: JobSource, submission: Submission) -> None:
     try:
         _create_config_maps(kubectl, submission.config_maps, job)
     except (JobError, KeyboardInterrupt, SystemExit):  # its pods would wait for the ConfigMaps
-        _delete(source)
+        kubectl.delete_job(name)
         raise
 
     snapshot = source.wait_until(lambda job: job.condition("Accepted") is not None, _ACCEPT_SECONDS)
@@ -297,19 +299,19 @@ def submit(source: JobSource, submission: Submission) -> None:
         accepted = snapshot.condition("Accepted")
         assert accepted is not None
         if accepted.status != "True" and snapshot.status.start_time is None:
-            _delete(source)
+            kubectl.delete_job(name)
             raise JobError(
                 f"the operator does not accept job {name}, so it was deleted: {accepted.message}"
             )
     source.messenger.say(f"created job {name} in namespace {kubectl.namespace}")
 
 
-def create(kubectl: Kubectl, manifest: dict[str, Any], *options: str) -> dict[str, Any] | None:
+def create(
+    kubectl: Kubectl, manifest: dict[str, Any], *, dry_run: bool = False
+) -> dict[str, Any] | None:
     """Create an object and return it, or None if its name is taken."""
     try:
-        output = kubectl.run(
-            "create", "--filename=-", "--output=json", *options, stdin=json.dumps(manifest)
-        )
+        output = kubectl.create(manifest, dry_run=dry_run)
     except JobError as error:
         text = without_stdin(str(error))
         if is_name_taken(text):
@@ -355,8 +357,3 @@ def _create_config_maps(
                     "delete it, or give the job another metadata.name"
                 )
             time.sleep(_POLL_SECONDS)
-
-
-def _delete(source: JobSource) -> None:
-    options = ("--cascade=foreground", "--ignore-not-found")
-    source.kubectl.run("delete", source.resource, *options, seconds=_DELETE_SECONDS)

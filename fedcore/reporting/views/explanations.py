@@ -117,7 +117,8 @@ ENDS = {
     "CheckpointFailed": Explanation(
         "the coordinator could not write a checkpoint to its volume; the previous checkpoint is "
         "intact",
-        "free space on the volume, or expand its claim",
+        "free space on the volume, or enlarge it (on a cluster, expand its claim; with a bucket, "
+        "raise the coordinator's ephemeral-storage)",
     ),
     "DeadlineExceeded": Explanation(
         "the job ran longer than activeDeadlineSeconds",

@@ -19,6 +19,8 @@ class Draft:
     problems: list[Problem] = field(default_factory=list)
     broken: set[FieldPath] = field(default_factory=set)
     """Fields that already have an error. Further errors about them are left out."""
+    name_prefix: str | None = None
+    """``metadata.generateName``, if the job had no name of its own."""
 
     def location(self, path: FieldPath) -> SourceLocation:
         """Return the source of a field, or of the nearest field around it if it is missing."""

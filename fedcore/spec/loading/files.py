@@ -71,7 +71,17 @@ def _read_draft(path: Path, overrides: Sequence[tuple[str, str]]) -> Draft:
         # Written by the operator, and contained in the output of `kubectl get -o yaml`.
         draft.data.pop("status", None)
     apply(draft, overrides)
+    _name_after_prefix(draft)
     return draft
+
+
+def _name_after_prefix(draft: Draft) -> None:
+    """Name a job that has only ``generateName``. On a cluster, it gets a suffix when submitted."""
+    match draft.data:
+        case {"metadata": {"generateName": str(prefix)} as metadata} if "name" not in metadata:
+            draft.name_prefix = prefix
+            metadata["name"] = prefix.rstrip("-")
+            draft.locations["metadata", "name"] = draft.location(("metadata", "generateName"))
 
 
 def resolved(path: Path, overrides: Sequence[tuple[str, str]] = ()) -> str:

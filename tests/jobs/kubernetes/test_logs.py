@@ -15,7 +15,7 @@ import pytest
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.interface import LogSelection
 from fedcore.jobs.kubernetes import logs as logs_module
-from fedcore.jobs.kubernetes.api_client import Http
+from fedcore.jobs.kubernetes.api_client import ProxyHttp
 from fedcore.jobs.kubernetes.errors import ApiError
 from fedcore.jobs.kubernetes.kubectl import Target
 from fedcore.jobs.kubernetes.logs import read_logs, select_pods
@@ -66,7 +66,7 @@ def api(tmp_path):
         )
         thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
         thread.start()
-        http = Http(lambda: tmp_path / "api", "here")
+        http = ProxyHttp(lambda: tmp_path / "api", "here")
         kubectl = SimpleNamespace(http=http, namespace="ns", target=Target())
         server.notes = Transcript()
         server.source = JobSource(kubectl, "mnist", server.notes, "kubectl fedjob")
@@ -122,7 +122,7 @@ def test_explains_why_a_job_cannot_be_read(api, answer, code, words):
 
 def test_a_proxy_that_is_gone_is_an_error_in_words(tmp_path):
     with pytest.raises(ApiError, match=r"cannot be reached: .*No such file"):
-        Http(lambda: tmp_path / "nothing", "here").get("/")
+        ProxyHttp(lambda: tmp_path / "nothing", "here").get("/")
 
 
 PLACES = [up(), ended(1, 1), up(1, 2), up(2), waiting(3, reason="ErrImagePull")]

@@ -49,16 +49,14 @@ class Namespace:
     def items(self, path, **_):
         return list(self.cluster.pods.values()) if path.endswith("/pods") else []
 
+    def delete_job(self, name):
+        self.cluster = None
+
     def run(self, verb, *arguments, stdin="", **_):
         if "--dry-run=server" in arguments:
             return "{}"
         if verb == "get":
             return json.dumps(self.config_maps[arguments[0].removeprefix("configmap/")])
-        if verb == "delete":
-            self.cluster = None
-            return ""
-        if verb == "create":
-            return self._create(json.loads(stdin))
         if stdin:
             spec = json.loads(stdin)[-1]["value"]
         else:
@@ -66,7 +64,9 @@ class Namespace:
         self.cluster.edit(lambda stored: (stored.clear(), stored.update(spec)))
         return json.dumps(self.cluster.job)
 
-    def _create(self, manifest):
+    def create(self, manifest, *, dry_run=False):
+        if dry_run:
+            return "{}"
         if manifest["kind"] == "ConfigMap":
             self.config_maps[manifest["metadata"]["name"]] = manifest
             return "{}"
