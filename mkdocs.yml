@@ -49,6 +49,7 @@ nav:
           - Watch a run and read its report: guides/reports.md
           - Resume a run or add rounds: guides/continue.md
           - Start from a model: guides/start-from-a-model.md
+          - Retrain on a schedule: guides/retraining.md
           - Simulate many clients with non-IID data: guides/simulation.md
           - Choose an algorithm: guides/algorithms.md
           - Compare settings: guides/sweeps.md

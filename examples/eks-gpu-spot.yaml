@@ -1,4 +1,4 @@
-# For EKS (docs/guides/eks.md). The profile gives each worker a GPU on a spot node.
+# For EKS (docs/guides/eks.md). The profile gives each worker a GPU on a spot node, and a volume for its checkpoints.
 apiVersion: fedcore.dev/v1alpha1
 kind: FederatedJob
 metadata: {name: mnist-gpu}
@@ -8,5 +8,4 @@ spec:
   task: {entrypoint: "fedcore.tasks.mnist:task"}
   workers:
     replicas: 4
-    stateClaimTemplate: {spec: {resources: {requests: {storage: 10Gi}}}}     # a worker that loses its node goes on from its checkpoint
   quorum: {percent: 75, lossGracePeriodSeconds: 1800}     # spot capacity may be missing for a while

@@ -5,6 +5,8 @@ jobs:
   allowed: {serviceAccounts: [mnist-data]}     # for examples/eks-irsa.yaml
 profiles:
   default:
+    ttlSecondsAfterFinished: 2592000       # a job is deleted 30 days after its end, with its volumes and the model on them
+    checkpointVolume: {whenDeleted: Delete}
     coordinator:
       nodeSelector: {eks.amazonaws.com/capacityType: ON_DEMAND}
     workers:
@@ -13,6 +15,7 @@ profiles:
         spec: {terminationGracePeriodSeconds: 110}     # within the two minutes of a spot warning
   gpu-spot:                                # one GPU for each worker
     namespaces: [training]
+    stateVolume: {size: 10Gi}              # a worker that loses its node goes on from its checkpoint
     coordinator:
       resources:
         requests: {cpu: 500m, memory: 1Gi}

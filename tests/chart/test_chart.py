@@ -515,6 +515,11 @@ def test_versions_are_one(render):
             id="a profile for nobody",
         ),
         pytest.param(
+            "--set=profiles.default.checkpointVolume.whenDeleted=delete",
+            "whenDeleted",
+            id="an unknown policy for claims",
+        ),
+        pytest.param(
             "--set=profiles.default.namespaces={a}",
             "is for all namespaces",
             id="a restricted default profile",

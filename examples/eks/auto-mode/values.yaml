@@ -6,7 +6,9 @@ jobs:
   allowed: {serviceAccounts: [mnist-data]}     # for examples/eks-irsa.yaml
 profiles:
   default:
-    checkpointVolume: {storageClass: fedcore-gp3}
+    ttlSecondsAfterFinished: 2592000       # a job is deleted 30 days after its end, with its volumes and the model on them
+    checkpointVolume: {storageClass: fedcore-gp3, whenDeleted: Delete}
+    stateVolume: {storageClass: fedcore-gp3}
     coordinator:
       nodeSelector: {karpenter.sh/capacity-type: on-demand}
     workers:
@@ -15,6 +17,7 @@ profiles:
         spec: {terminationGracePeriodSeconds: 110}     # within the two minutes of a spot warning
   gpu-spot:                                # one GPU for each worker
     namespaces: [training]
+    stateVolume: {size: 10Gi}              # a worker that loses its node goes on from its checkpoint
     coordinator:
       resources:
         requests: {cpu: 500m, memory: 1Gi}

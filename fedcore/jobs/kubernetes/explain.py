@@ -83,6 +83,7 @@ def explain(snapshot: Snapshot, now: datetime, command: CommandMaker) -> list[Re
         _deadline(status, now),
         *snapshot.caveats,
         *_results(snapshot, now, command),
+        _deletion(snapshot, now),
     ]
     return [
         *_operator_silence(snapshot, now),
@@ -279,6 +280,18 @@ def _results(snapshot: Snapshot, now: datetime, command: CommandMaker) -> Iterat
         )
     if delivery.last_failure:
         yield f"The last attempt failed: {delivery.last_failure}"
+
+
+def _deletion(snapshot: Snapshot, now: datetime) -> str:
+    """Say when a job that has ended is deleted, if only its profile asks for that."""
+    ended = snapshot.status.completion_time
+    defaults = snapshot.status.profile_defaults
+    if ended is None or defaults is None or snapshot.has_own_ttl:
+        return ""
+    if defaults.ttl_seconds_after_finished is None:
+        return ""
+    seconds = max(defaults.ttl_seconds_after_finished - _seconds(ended, now), 0)
+    return f"It will be deleted in {span(seconds)} (ttlSecondsAfterFinished of its profile)"
 
 
 def _pod_changes(snapshot: Snapshot, command: CommandMaker) -> Iterator[Remark]:

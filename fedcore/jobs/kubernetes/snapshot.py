@@ -59,6 +59,8 @@ class Snapshot:
     pods: tuple[PodSummary, ...]
     sites: Mapping[str, str] | None = None
     """The name to show for each worker that belongs to a site."""
+    has_own_ttl: bool = False
+    """Whether the spec has a ``ttlSecondsAfterFinished``, which overrides that of the profile."""
 
     def condition(self, kind: str) -> Condition | None:
         """Return a condition, or None if it was never set."""
@@ -158,6 +160,7 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
         status=status,
         pods=summarize_pods(pods, metadata["uid"]),
         sites=Workers.model_construct(replicas=replicas, sites=sites).site_names or None,
+        has_own_ttl="ttlSecondsAfterFinished" in spec,
     )
 
 

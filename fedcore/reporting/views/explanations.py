@@ -284,10 +284,12 @@ _NOT_STARTED = Explanation(
     "could not be started",
     "correct what the message names, such as a command in the template; the worker image of the "
     "default profile must contain FedCore, so name any other in workers.image",
+    changes_pods=True,
 )
 _UNSUITABLE_IMAGE = Explanation(
     "cannot run FedCore in this image",
     "set workers.image to an image that has what the message names (docs/guides/images.md)",
+    changes_pods=True,
 )
 _SHUTDOWN = Explanation("ran on a node that was shut down")
 

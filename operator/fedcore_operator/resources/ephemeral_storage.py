@@ -44,7 +44,7 @@ def limit_volumes(spec: Manifest, profile: Profile) -> None:
     limits_by_path = {
         mount.get("mountPath"): disk_limits[mount.get("name")]
         for mount in container["volumeMounts"]
-        if mount.get("name") in disk_limits and not mount.get("readOnly")
+        if mount.get("name") in disk_limits
     }
     # The kubelet fills in the container's own limit, since a LimitRange may yet set it.
     storage_limit = {"resourceFieldRef": {"resource": f"limits.{_RESOURCE}"}}

@@ -268,7 +268,7 @@ def test_refusals_of_the_api_server_name_the_command_that_helps(submit, namespac
         raise JobError(refusal)
 
     job = submit()
-    namespace.run = refuse
+    namespace.run = namespace.create = refuse
     refusal = 'The FederatedJob "mnist" is invalid: spec.workers.image is immutable'
     with pytest.raises(JobError, match="only after `fedcore stop mnist"):
         job.resume(assignments=[("spec.workers.image", "mine:2")])

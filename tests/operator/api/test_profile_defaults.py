@@ -4,6 +4,8 @@ from datetime import timedelta
 
 import pytest
 
+from fedcore.jobs.kubernetes.snapshot import take_snapshot
+from support.fedjob_objects import why
 from support.operator_objects import make_settings
 from tests.operator.api.test_profiles import started
 from tests.operator.controller.test_continuation import end, settle
@@ -84,6 +86,14 @@ def test_a_job_keeps_the_defaults_with_which_it_started(at_start, later, volumes
 )
 def test_a_finished_job_is_kept_as_long_as_it_or_its_profile_says(own, seconds, is_deleted):
     assert is_deleted_after(started(TIDY, **own), seconds) == is_deleted
+
+
+@pytest.mark.parametrize("own", [{}, {"ttlSecondsAfterFinished": 7200}], ids=["profile", "job"])
+def test_why_announces_a_deletion_that_the_job_has_not_asked_for(own):
+    cluster = started(TIDY, **own)
+    assert not is_deleted_after(cluster, 600)
+    told = why(take_snapshot(cluster.job), cluster.now)
+    assert ("It will be deleted in " in told) == (not own)
 
 
 @pytest.mark.parametrize(
