@@ -150,6 +150,11 @@ def uid_of(job):
     return job.get("fj", job.name)["metadata"]["uid"]
 
 
+def execute(job, pod, *command):
+    location = (f"--namespace={job.namespace}", f"{job.name}-{pod}")
+    return job.cluster.kubectl("exec", *location, "--", *command)
+
+
 def test_the_next_job_starts_from_the_last_model(team, tmp_path):
     first = team.run("weekly-1", task="Scored", rounds=2)
     second = team.run("weekly-2", "job:weekly-*", parameters={"before": 2})
@@ -202,7 +207,7 @@ def test_a_killed_coordinator_keeps_the_model_whose_source_has_gone(team, tmp_pa
     assert job.ask().checkpoint_version is None
     started_from = job.status().started_from
     assert started_from.sha256 == sha256
-    peak = job.kubectl("exec", "next-coordinator-1", "--", "grep", "VmHWM", "/proc/1/status")
+    peak = execute(job, "coordinator-1", "grep", "VmHWM", "/proc/1/status")
     print(f"the coordinator's memory with a copy of {MODEL_MB} MB: {peak}")
     assert int(peak.split()[1]) < 300_000
 
@@ -214,7 +219,7 @@ def test_a_killed_coordinator_keeps_the_model_whose_source_has_gone(team, tmp_pa
         Bucket(folder, 10).put("model.safetensors", save({"w": np.zeros(1, np.float32)}))
     job.kubectl("delete", "pod", "next-coordinator-1", "--grace-period=0", "--force")
     job.wait("a successor", lambda now: now.coordinator.attempt > 1 and now.coordinator.ready)
-    job.kubectl("exec", "next-worker-0-1", "--", "touch", "/tmp/released")
+    execute(job, "worker-0-1", "touch", "/tmp/released")
 
     assert job.wait_end() == "Completed", job.status().message
     assert job.status().started_from == started_from

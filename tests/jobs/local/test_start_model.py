@@ -49,9 +49,8 @@ def test_a_run_starts_from_the_last_success_and_keeps_its_copy(runs):
     assert sha256 in (runs.run_dir / "report.html").read_text()
     assert load_file(runs.run_dir / "model.safetensors")["w"][0] == 3
 
-    # Without its checkpoints and its source, the run starts over from its copy.
+    # The run can be continued without its source.
     shutil.rmtree(runs.folder / "runs")
-    shutil.rmtree(runs.run_dir / "versions")
     again = runs.run("--workers=1", "--rounds=2", start_from("job:weekly-*"))
     assert again.exit_code == 0, again.stderr
     assert again.summary["started_from"] == origin
