@@ -83,6 +83,9 @@ def prepare_project(
         if members is not None:
             _load_site_steps().choose_sites(draft, members, request)
         spec = check_draft(draft).spec
+        if spec.task.copies_start_model and not for_cluster:
+            problem = "a hub takes neither a URL nor a job; name a file, which may have any size"
+            raise_problems(draft, [("task.initialWeights", problem)])
 
         files = _list_files(spec, folder, file.name, for_cluster=for_cluster)
         names = [path.relative_to(folder).as_posix() for path in files]

@@ -129,6 +129,12 @@ def test_a_bad_setting_is_refused_before_any_run_starts():
 
 
 @pytest.mark.slow
+def test_all_runs_must_start_from_the_same_model():
+    with pytest.raises(fedcore.RunError, match="may change between the runs of a sweep"):
+        fedcore.sweep(settings={"latest": {"spec.task.initialWeights": "job:weekly-*"}})
+
+
+@pytest.mark.slow
 def test_private_runs_with_one_seed_have_different_noise_and_their_budgets_add_up():
     Path("sweep.yaml").write_text("first:\nsecond:\n")
     assert "add up, to at most epsilon 1 " in sweep(

@@ -84,6 +84,7 @@ def test_a_completed_job():
         "best": None,
         "artifact": "model.safetensors",
         "sha256": "ab",
+        "best_sha256": None,
         "workers_with_state": 0,
     }
     assert condition(status, "Complete").message == "20 rounds, accuracy 0.9623"

@@ -133,11 +133,6 @@ def _copy_start_weights(project: PreparedProject, job: HubJob) -> None:
     task = project.spec.task
     if not task.initial_weights:
         return
-    if task.copies_start_model:
-        raise ProjectError(
-            "spec.task.initialWeights: a hub takes neither a URL nor a job; give the path of the "
-            "model's file, which may have any size"
-        )
     from fedcore.coordinator.input_files import open_initial  # slow to import
 
     source = project.file.parent / task.initial_weights

@@ -60,6 +60,7 @@ def test_the_sites_get_a_snapshot_with_its_data_files(federation, fedcore):
         ({"security": {"tls": False}}, {}, [], "always uses TLS"),
         ({"suspend": True}, {}, [], "only to a cluster"),
         ({}, {}, ["--set", "spec.task.initialWeights=none.safetensors"], "No such file"),
+        ({}, {}, ["--set", "spec.task.initialWeights=job:earlier"], "neither a URL nor a job"),
         ({}, {}, ["--set", "spec.task.entrypoint=task:tusk"], "task.py has no tusk"),
         (
             {},
