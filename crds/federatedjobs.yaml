@@ -122,12 +122,17 @@ spec:
                     default: {}
                     x-kubernetes-preserve-unknown-fields: true
                   initialWeights:
-                    description: Safetensors file with the initial global model, on the coordinator's machine. Relative paths are resolved against the job file. If unset, a worker initializes the model.
+                    description: 'Safetensors file with the initial global model: a path, relative to the job file; ``s3://BUCKET/KEY``; ``job:NAME`` for the final model of an earlier job of the same namespace, or of a local run; or ``job:NAME/best`` for its best model. If NAME ends in ``*``, it means the matching job that has succeeded last. If unset, a worker initializes the model.'
                     type: string
                     minLength: 1
                     maxLength: 512
+                    x-kubernetes-validations:
+                    - message: a URL must be s3://BUCKET/KEY; the key may contain letters, digits and _ . = - /, and none of its parts may start with a dot
+                      rule: '!self.startsWith(''s3://'') || self.matches(''^s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/[A-Za-z0-9_][A-Za-z0-9_.=-]*)+$'')'
+                    - message: a job must be job:NAME or job:NAME/best, where NAME is a job of the same namespace and may end in *
+                      rule: '!self.startsWith(''job:'') || self.matches(''^job:[A-Za-z0-9][A-Za-z0-9_.-]*[*]?(/best)?$'')'
                   initialWeightsSha256:
-                    description: SHA-256 that this file must have. Sites approve it with the job; ``fedcore run`` fills it in.
+                    description: SHA-256 that this file must have. Sites approve it with the job; for a path, ``fedcore run`` fills it in.
                     type: string
                     pattern: ^[0-9a-f]{64}$
                     maxLength: 64
@@ -699,7 +704,7 @@ spec:
                     description: 'PersistentVolumeClaim to create for each worker, for the state that its task keeps when the pod is replaced (Kubernetes only).
 
 
-                      It is kept when the job is scaled down, and is deleted with the job. Without a claim, the state is lost with the pod.'
+                      It is kept when the job is scaled down, and is deleted with the job. The job''s profile may have defaults for it. Without a claim, the state is lost with the pod.'
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
                   stateClaimName:
@@ -1020,14 +1025,14 @@ spec:
                         pattern: ^s3://[a-z0-9][a-z0-9.-]{1,61}[a-z0-9](/[A-Za-z0-9_][A-Za-z0-9_.=-]*)+/?$
                         maxLength: 400
                       whenDeleted:
-                        description: What happens to the claim that the operator created when the job is deleted, including by its TTL. If unset, ``Retain``.
+                        description: What happens to the claim that the operator created when the job is deleted, including by its TTL. If unset, the job's profile decides, and its default is ``Retain``.
                         type: string
                         enum: [Retain, Delete]
                       ephemeral:
                         description: Use no volume. The model is then lost when the job ends, and a restarted coordinator begins at round 1.
                         type: boolean
                       keep:
-                        description: Number of checkpoints to keep. At least 2, because a crash can damage the latest one.
+                        description: Number of checkpoints to keep. At least 2, because a crash can damage the latest one. It can be changed while the job is suspended or has ended.
                         type: integer
                         minimum: 2
                         maximum: 1000
@@ -1077,7 +1082,7 @@ spec:
                 minimum: 1
                 maximum: 31536000
               ttlSecondsAfterFinished:
-                description: Time after the job ends at which the FederatedJob is deleted. If unset, it is kept. The checkpoint volume is kept by default.
+                description: Time after the job ends at which the FederatedJob is deleted. If unset, the job's profile decides, and by default keeps it. The checkpoint volume is kept by default.
                 type: integer
                 minimum: 0
                 maximum: 31536000
@@ -1439,10 +1444,63 @@ spec:
                 description: Location of the run in object storage, from the job or its profile. It is set when the job starts, unless the job has none.
                 type: string
                 maxLength: 400
+              profileDefaults:
+                description: Defaults that the job's profile had when the job started. Unset if it had none.
+                type: object
+                properties:
+                  stateVolumeSize:
+                    description: Size of each worker's state volume. If empty, workers have one only if the job asks.
+                    type: string
+                    maxLength: 128
+                  stateStorageClass:
+                    description: StorageClass of these volumes. If empty, the cluster's default.
+                    type: string
+                    maxLength: 253
+                  ttlSecondsAfterFinished:
+                    description: Time after its end at which the job is deleted, unless its spec has one.
+                    type: integer
+                    minimum: 0
               reader:
                 description: Labels, placement and resources of the pod with which a client reads the claim, as JSON.
                 type: string
                 maxLength: 1048576
+              startedFrom:
+                description: The model that the job starts from, if ``task.initialWeights`` names a URL or an earlier job. It is chosen once, when the job starts.
+                type: object
+                properties:
+                  job:
+                    description: Name of the earlier job. Empty if the spec names a URL.
+                    type: string
+                    maxLength: 253
+                  uid:
+                    description: UID of that job.
+                    type: string
+                    maxLength: 128
+                  sha256:
+                    description: SHA-256 of the model. For a URL, it may be empty until the coordinator has read it.
+                    type: string
+                    maxLength: 64
+                  url:
+                    description: Location of the model, if it is in a bucket.
+                    type: string
+                    maxLength: 512
+                  volume:
+                    description: Location of the model, if it is on a volume. Unset once the job has stored its own copy.
+                    type: object
+                    properties:
+                      claim:
+                        description: Name of the PersistentVolumeClaim.
+                        type: string
+                        maxLength: 253
+                      path:
+                        description: Path of the model in the volume.
+                        type: string
+                        maxLength: 512
+                      reader:
+                        description: The ``status.reader`` of that job.
+                        type: string
+                        maxLength: 1048576
+                    required: [claim, path, reader]
               gangScheduler:
                 description: Scheduler that places a quorum of the workers at once. It is chosen when the job starts, resumes or continues.
                 type: string
@@ -2113,6 +2171,11 @@ spec:
                         type: string
                         maxLength: 1024
                     required: [reason]
+                  startSha256:
+                    description: SHA-256 of the model that it has copied from a URL or an earlier job, and started from.
+                    type: string
+                    pattern: ^[0-9a-f]{64}$
+                    maxLength: 64
               ending:
                 description: The operator's request to the coordinator to end the job.
                 type: object
@@ -2191,6 +2254,10 @@ spec:
                     maxLength: 512
                   sha256:
                     description: SHA-256 of that file.
+                    type: string
+                    maxLength: 64
+                  bestSha256:
+                    description: SHA-256 of best.safetensors, if the job has a best model.
                     type: string
                     maxLength: 64
                   workersWithState:
@@ -2330,9 +2397,21 @@ spec:
         - fieldPath: .spec.task.disclosure
           message: spec.task.disclosure is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.task.disclosure) == has(oldSelf.spec.task.disclosure) && (!has(self.spec.task.disclosure) || self.spec.task.disclosure == oldSelf.spec.task.disclosure))'
-        - fieldPath: .spec.coordinator.checkpoint
-          message: spec.coordinator.checkpoint is immutable once the job has started
-          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.coordinator.checkpoint) == has(oldSelf.spec.coordinator.checkpoint) && (!has(self.spec.coordinator.checkpoint) || self.spec.coordinator.checkpoint == oldSelf.spec.coordinator.checkpoint))'
+        - fieldPath: .spec.coordinator.checkpoint.volumeClaimTemplate
+          message: spec.coordinator.checkpoint.volumeClaimTemplate is immutable once the job has started
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.coordinator.checkpoint.volumeClaimTemplate) == has(oldSelf.spec.coordinator.checkpoint.volumeClaimTemplate) && (!has(self.spec.coordinator.checkpoint.volumeClaimTemplate) || self.spec.coordinator.checkpoint.volumeClaimTemplate == oldSelf.spec.coordinator.checkpoint.volumeClaimTemplate))'
+        - fieldPath: .spec.coordinator.checkpoint.claimName
+          message: spec.coordinator.checkpoint.claimName is immutable once the job has started
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.coordinator.checkpoint.claimName) == has(oldSelf.spec.coordinator.checkpoint.claimName) && (!has(self.spec.coordinator.checkpoint.claimName) || self.spec.coordinator.checkpoint.claimName == oldSelf.spec.coordinator.checkpoint.claimName))'
+        - fieldPath: .spec.coordinator.checkpoint.url
+          message: spec.coordinator.checkpoint.url is immutable once the job has started
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.coordinator.checkpoint.url) == has(oldSelf.spec.coordinator.checkpoint.url) && (!has(self.spec.coordinator.checkpoint.url) || self.spec.coordinator.checkpoint.url == oldSelf.spec.coordinator.checkpoint.url))'
+        - fieldPath: .spec.coordinator.checkpoint.whenDeleted
+          message: spec.coordinator.checkpoint.whenDeleted is immutable once the job has started
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.coordinator.checkpoint.whenDeleted) == has(oldSelf.spec.coordinator.checkpoint.whenDeleted) && (!has(self.spec.coordinator.checkpoint.whenDeleted) || self.spec.coordinator.checkpoint.whenDeleted == oldSelf.spec.coordinator.checkpoint.whenDeleted))'
+        - fieldPath: .spec.coordinator.checkpoint.ephemeral
+          message: spec.coordinator.checkpoint.ephemeral is immutable once the job has started
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.coordinator.checkpoint.ephemeral) == has(oldSelf.spec.coordinator.checkpoint.ephemeral) && (!has(self.spec.coordinator.checkpoint.ephemeral) || self.spec.coordinator.checkpoint.ephemeral == oldSelf.spec.coordinator.checkpoint.ephemeral))'
         - fieldPath: .spec.workers.stateClaimTemplate
           message: spec.workers.stateClaimTemplate is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.workers.stateClaimTemplate) == has(oldSelf.spec.workers.stateClaimTemplate) && (!has(self.spec.workers.stateClaimTemplate) || self.spec.workers.stateClaimTemplate == oldSelf.spec.workers.stateClaimTemplate))'

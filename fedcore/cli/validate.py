@@ -13,7 +13,7 @@ from fedcore.jobs.local.environment import data_directory, worker_variables
 from fedcore.jobs.local.job_files import find_job_file, read_project
 from fedcore.jobs.local.validation import check_draft_and_entrypoint
 from fedcore.spec.loading import InvalidJobError, resolved_yaml
-from fedcore.spec.pod_checks import find_lost_state
+from fedcore.spec.pod_checks import describe_uncovered_workers, find_lost_state
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -57,6 +57,8 @@ def validate(
         if extension is not None:
             _warn_of_max_norm(job)
         _warn_of_lost_state(job)
+        if uncovered := describe_uncovered_workers(job.spec):
+            print(f"warning: {uncovered}", file=sys.stderr)
         if resolved:
             if len(paths) > 1:
                 print("---")
@@ -87,4 +89,7 @@ def _try_task(job: FederatedJob, job_dir: Path) -> bool:
     # Only a trial needs the worker, which is slow to import.
     from fedcore.worker.trial import try_task
 
+    if job.spec.task.copies_start_model:
+        source = job.spec.task.initial_weights
+        print(f"note: the trial starts from a new model, not from {source}", file=sys.stderr)
     return try_task(job.spec, job_dir, data_directory(job.spec))
