@@ -41,7 +41,19 @@ COMMANDS = [
     if page.path not in {STUDY, REPRODUCTIONS}
     and any(block.language in {*SHELL, "python"} for block in page.blocks)
 ]
-LANGUAGES = {*SHELL, CONSOLE, "python", "r", "yaml", "json", "promql", "text", "csv", "diff"}
+LANGUAGES = {
+    *SHELL,
+    CONSOLE,
+    "python",
+    "r",
+    "yaml",
+    "json",
+    "promql",
+    "text",
+    "csv",
+    "diff",
+    "dockerfile",
+}
 BARE_PROCESSES = {"coordinator": coordinator_app, "worker": worker_app}
 APPS = {tuple(name.split()): program for name, program in cli_page.programs().items()}
 APPS["kubectl-fedjob",] = APPS["kubectl", "fedjob"]

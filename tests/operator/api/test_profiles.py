@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from fedcore.jobs.kubernetes.snapshot import take_snapshot
+from fedcore.spec.pod_checks import find_container
 from fedcore_operator.api.conditions import condition
 from fedcore_operator.api.names import JOB_INPUT_ANNOTATION
 from fedcore_operator.api.profiles import with_bucket
@@ -183,7 +184,7 @@ def test_the_strategy_does_not_get_the_variables_of_the_coordinator():
     pod = dry_run_manifests(
         make_job({"profile": "gpu", "strategy": {"entrypoint": "a:B"}}), SETTINGS
     )[0]
-    assert KEY not in pod["spec"]["initContainers"][0]["env"]
+    assert KEY not in find_container(pod, "strategy")["env"]
 
 
 @pytest.mark.parametrize(
