@@ -105,7 +105,11 @@ def allow_store(store):
 
 def in_bucket(prefix, store):
     env = [{"name": name, "value": value} for name, value in store.items()]
-    template = {"spec": {"containers": [{"name": "coordinator", "env": env}]}}
+    pod = {
+        "containers": [{"name": "coordinator", "env": env}],
+        "nodeSelector": {"kubernetes.io/hostname": "node-1"},  # only it has a route to the store
+    }
+    template = {"spec": pod}
     return {"coordinator": {"checkpoint": {"url": f"s3://{BUCKET}/{prefix}"}, "template": template}}
 
 
