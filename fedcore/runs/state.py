@@ -418,11 +418,11 @@ class RunState:
     def _restarts_before(self, event: WorkerRegistered) -> int:
         """Return how often a worker has been restarted since its last registration."""
         new_attempts = max(event.attempt - self.attempts.get(event.worker, 1), 0)
-        if event.kind == "restart":  # without a supervisor, the attempt stays the same
-            new_attempts = max(new_attempts, 1)
         if self._registered_under.get(event.worker, 0) == event.resume:
-            return new_attempts
-        # Between two coordinators, the job may have been stopped, which skips attempt numbers.
+            # Without a supervisor, the attempt stays the same.
+            return max(new_attempts, int(event.kind == "restart"))
+        # Between two coordinators, the job may have been stopped, which skips attempt numbers. The
+        # kind says nothing here: the new one has forgotten the restarts since its checkpoint.
         return min(new_attempts, 1) if event.worker in self.attempts else 0
 
     def _keep_time(self, event: Event) -> None:
