@@ -39,6 +39,7 @@ def check_counts(scenario, job, record, timing, expected):
         "worker_restarts": _check_worker_restarts,
         "workers_with_state": _check_workers_with_state,
         "bytes": _check_bytes,
+        "rollbacks": _check_rollbacks,
     }
     for key, check in checks.items():
         try:
@@ -150,6 +151,12 @@ def _check_workers_with_state(scenario, job, record, timing, expected):
     with_state = [index for index in counted if expected.clients[index].state]
     at_least = 0 if job.simulated else len(with_state)
     assert at_least <= record.summary.get("workers_with_state", 0) <= job.workers
+
+
+def _check_rollbacks(scenario, job, record, timing, expected):
+    """No checkpoint is damaged, so only a run that is continued can have discarded a sum."""
+    is_continued = any(event["event"] == "run_continued" for event in record.events)
+    assert len(record.summary.get("rollbacks", ())) <= is_continued
 
 
 def _check_bytes(scenario, job, record, timing, expected):
