@@ -5,6 +5,7 @@
 
 import json
 import os
+import re
 from urllib.parse import urlsplit
 
 import numpy as np
@@ -21,7 +22,7 @@ from tests.cluster.errors import ClusterError
 from tests.cluster.fixtures import own_cluster
 from tests.e2e.conftest import CHART, own_images
 from tests.e2e.fedjob import Fedjob
-from tests.e2e.jobs import Job
+from tests.e2e.jobs import Job, apply_job
 from tests.e2e.test_profiles import object_store
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
@@ -282,3 +283,27 @@ def test_a_link_or_a_missing_claim_is_named_as_the_cause(team):
     late.wait("the cause", lambda status: status.reason == "NoStartModel")
     assert f'"{claim}" not found' in late.status().message
     assert claim in team.fedjob("why", "late")
+
+
+def test_epsilon_adds_up_over_jobs_in_a_bucket(site):
+    cluster, _ = site
+    with cluster.namespace() as namespace:
+        spec = {
+            "rounds": 1,
+            "profile": "stored",
+            "task": {"entrypoint": "fedcore.tasks.mnist:numpy_task"},
+            "workers": {"replicas": 1},
+            "privacy": {"unit": "client", "epsilon": 2, "clip": 0.3},
+            "coordinator": {"checkpoint": {}},
+        }
+        summaries = []
+        for name in ("week-1", "week-2"):
+            job = apply_job(cluster, namespace, name, spec)
+            assert job.wait_end() == "Completed", job.status().message
+            summaries.append([caveat.message for caveat in job.status().summary.caveats])
+            spec["task"]["initialWeights"] = "job:week-*"
+        first, second = map(" ".join, summaries)
+        assert "earlier run" not in first
+        total, own = re.search(r"is (\S+) together with 1 earlier run, and (\S+)", second).groups()
+        assert float(own) == pytest.approx(2, abs=0.02)
+        assert 2.5 < float(total) < 4

@@ -289,9 +289,9 @@ def header_size(prefix: bytes | bytearray | memoryview, limit_bytes: int = MAX_H
     """
     size = PREFIX_BYTES + int.from_bytes(prefix[:PREFIX_BYTES], "little")
     if size > limit_bytes:
+        # The size is not quoted: it would reveal the first bytes of whatever file this is.
         raise InvalidHeaderError(
-            f"the header would have {size} bytes, more than {limit_bytes}; is this a safetensors "
-            "file?"
+            f"the header would have more than {limit_bytes} bytes; is this a safetensors file?"
         )
     return size
 

@@ -231,3 +231,12 @@ def test_the_order_of_names_is_independent_of_the_byte_order():
     assert Layout.from_header(layout.encode()).names == ("z", "a")
     assert Layout.from_header(layout.replaced(layout.tensors).encode()).names == ("z", "a")
     assert layout.replaced(layout.tensors[::-1], ["unknown", "a"]).names == ("a", "z")
+
+
+def test_the_error_for_another_kind_of_file_reveals_nothing_of_it():
+    messages = set()
+    for start in (b"marker-a", b"marker-b"):
+        with pytest.raises(InvalidHeaderError) as raised:
+            header_size(start)
+        messages.add(str(raised.value))
+    assert len(messages) == 1

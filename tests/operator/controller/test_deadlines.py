@@ -53,8 +53,8 @@ def test_a_job_ends_if_sites_that_it_needs_have_refused_it(percent, masks, secon
 
 def test_workers_that_cannot_work_end_the_job_by_their_cause():
     ended = {"reason": "invalid", "exitCode": 2, "message": "no samples", "time": ago(3)}
-    entries = [{"index": 0, "gaveUp": True}, {"index": 3, "gaveUp": True, "lastExit": ended}]
-    job = make_job({}, running_status(workerIndexes=entries))
+    last = {"index": 3, "gaveUp": True, "fatal": True, "lastExit": ended}
+    job = make_job({}, running_status(workerIndexes=[{"index": 0, "gaveUp": True}, last]))
     ending = request_end(job.status, job, observe(), NOW).ending
     assert ending.reason == "NonRetryableExit"
     assert ending.message.endswith(
