@@ -75,7 +75,7 @@ def test_a_disk_that_would_fill_up_is_refused_before_round_1(runs, disk, size_by
     disk(runs.run_dir, size_bytes)  # the model has 200 kB, and the optimizer's state 400 kB
     done = runs.run({"spec.aggregation.serverOptimizer": "fedadam"})
     assert (done.exit_code, done.summary["rounds_completed"]) == (1, 0)
-    assert "volumeClaimTemplate" in done.summary["message"]
+    assert "enlarge the volume" in done.summary["message"]
     assert "round_opened" not in {event["event"] for event in done.events}
 
 
