@@ -46,7 +46,7 @@ SCRIPT_WITH_VERSIONS = """
 from importlib.metadata import version
 import fedcore, numpy as np, pydantic
 
-assert (np.__version__, version("rich")) == ("1.26.4", "13.7.1")
+assert (np.__version__, version("pyyaml")) == ("1.26.4", "6.0.1")
 assert pydantic.VERSION.startswith("2.")
 model = {"w": np.zeros(1)}
 for epoch in fedcore.epochs(2, model, samples=100):
@@ -198,7 +198,7 @@ def test_the_launcher_adds_fedcore_to_old_packages(wheels, tmp_path, monkeypatch
         shutil.copy(wheel, runtime / "wheels")
 
     # A team's environment has neither pip nor FedCore. Its pyOpenSSL needs an old cryptography.
-    old_packages = ["numpy==1.26.4", "pydantic==1.10.22", "pyopenssl==24.3.0", "rich==13.7.1"]
+    old_packages = ["numpy==1.26.4", "pydantic==1.10.22", "pyopenssl==24.3.0", "pyyaml==6.0.1"]
     team = Installation(tmp_path, [], OLDEST, [], old_packages)
     (tmp_path / "train.py").write_text(SCRIPT_WITH_VERSIONS)
     spec = {"task": {"script": {"path": "train.py"}}, "rounds": 2, "workers": {"replicas": 1}}
