@@ -61,7 +61,7 @@ class Worker
 
   def initialize(url, images)
     @url, @images = url, images
-    @hello = { "protocol" => "2", "name" => ENV.fetch("FEDCORE_NAME", "worker-#{ENV.fetch('FEDCORE_INDEX', 'ruby')}"),
+    @hello = { "protocol" => "3", "name" => ENV.fetch("FEDCORE_NAME", "worker-#{ENV.fetch('FEDCORE_INDEX', 'ruby')}"),
                "attempt" => Integer(ENV.fetch("FEDCORE_ATTEMPT", "1")), "instance" => SecureRandom.hex(16),
                "samples" => images.size, "client" => "ruby/#{RUBY_VERSION}", "tasks" => %w[train sum], "sum_format" => MaskedSum::FORMAT,
                "partial_work" => true }

@@ -11,14 +11,12 @@ from fedcore._util.process.notes import leave_note
 from fedcore.metrics.gain_interval import keep_evaluation
 from fedcore.metrics.pooling import LOSS, ClientMetrics
 from fedcore.metrics.registry import KINDS
-from fedcore.metrics.statistic import MIN_SITE_SUPPORT, Statistic
+from fedcore.metrics.statistic import MAX_NAME_CHARS, MIN_SITE_SUPPORT, Statistic, is_name
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from fedcore.tasks.task import Evaluated, Trained
-
-_MAX_NAME_CHARS = 64
 
 
 def read_evaluation(
@@ -34,13 +32,14 @@ def read_evaluation(
     statistics = {
         str(name): statistic
         for name, statistic in all_statistics.items()
-        if _is_name(str(name)) and statistic.is_valid
+        if is_name(str(name)) and statistic.is_valid
     }
     independent = independent and getattr(evaluated, "independent", True)
     # A statistic is dependent if it has more observations than there are independent samples.
     independent_samples = evaluated.samples if independent else 0
     for name, statistic in statistics.items():
-        if _has_more_observations(statistic, independent_samples):
+        # One that was told the patient of each row allows for them itself.
+        if _has_more_observations(statistic, statistic.row_counts.rows or independent_samples):
             statistics[name] = replace(statistic, dependent=True)
     # This does nothing unless a caller collects the evaluations (`fedcore.metrics.gain_interval`).
     keep_evaluation(client, statistics)
@@ -87,8 +86,8 @@ def _read_values(samples: int, metrics: Mapping[Any, Any]) -> ClientMetrics:
     failed = []
     for key, value in metrics.items():
         name = str(key)
-        if not _is_name(name):
-            _warn(name, f"a name must have 1 to {_MAX_NAME_CHARS} printable characters")
+        if not is_name(name):
+            _warn(name, f"a name must have 1 to {MAX_NAME_CHARS} printable characters")
             continue
         number = _to_number(value)
         if value is None:
@@ -120,10 +119,6 @@ def _to_number(value: Any) -> float | None:
         return None
 
 
-def _is_name(name: str) -> bool:
-    return 0 < len(name) <= _MAX_NAME_CHARS and name.isprintable()
-
-
 def _warn(name: str, why: str) -> None:
-    log_event("metric_dropped", at="warning", name=name[:_MAX_NAME_CHARS], why=why)
-    leave_note("metric_dropped", name[:_MAX_NAME_CHARS])
+    log_event("metric_dropped", at="warning", name=name[:MAX_NAME_CHARS], why=why)
+    leave_note("metric_dropped", name[:MAX_NAME_CHARS])

@@ -138,6 +138,8 @@ def summarize_evaluation(
         pooled=names.merge_names(pooled_validation.pooled, pooled_test.pooled) or None,
         details=names.merge(pooled_validation.details, pooled_test.details) or None,
         resolution=names.merge(pooled_validation.resolution, pooled_test.resolution) or None,
+        classes=names.merge(pooled_validation.classes, pooled_test.classes) or None,
+        inexact=names.merge_names(pooled_validation.inexact, pooled_test.inexact) or None,
     )
     # Remember the evaluation in the state, and let the features add to the event.
     return note_evaluation(state, features, event)

@@ -26,6 +26,7 @@ from fedcore.metrics.calibration_metrics import (
     calibration_intercept,
     calibration_slope,
 )
+from fedcore.metrics.class_means import by_class
 from fedcore.metrics.classification import accuracy, confusion_matrix, f1, precision, recall
 from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.language_models import perplexity
@@ -41,6 +42,7 @@ __all__ = [
     "accuracy",
     "average_precision",
     "brier_score",
+    "by_class",
     "calibration",
     "calibration_intercept",
     "calibration_slope",

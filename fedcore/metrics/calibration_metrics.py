@@ -15,11 +15,14 @@ from fedcore.metrics import interval_formulas, recalibration
 from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.inputs import class_logits, flatten, sigmoid
 from fedcore.metrics.means import average
+from fedcore.metrics.patients import with_labeled_patients, with_patients
 from fedcore.metrics.registry import FIXED_POINT_ONE, KINDS, StatisticKind, read_entries, read_reals
 from fedcore.metrics.statistic import FAILED, Statistic, from_numbers
 from fedcore.protocol.interval_types import NoInterval
 
 if TYPE_CHECKING:
+    from collections.abc import Hashable, Iterable
+
     from numpy.typing import ArrayLike, NDArray
 
     from fedcore.metrics.registry import Entries
@@ -97,7 +100,11 @@ def calibration(
 
 
 def brier_score(
-    y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None
+    y_true: ArrayLike,
+    y_score: ArrayLike,
+    *,
+    from_logits: bool | None = None,
+    patients: Iterable[Hashable] | None = None,
 ) -> Statistic:
     """Compute the mean squared difference between the probability of class 1 and a binary label.
 
@@ -109,6 +116,9 @@ def brier_score(
         The float score of class 1, or of each class.
     from_logits : bool
         Whether the scores are logits or probabilities. Required.
+    patients : array-like of shape (n,), optional
+        An ID for the patient of each row. It widens the confidence interval to allow for patients
+        with several rows.
 
     Returns
     -------
@@ -131,11 +141,16 @@ def brier_score(
     labels, logits = _binary_logits("brier_score", y_true, y_score, from_logits=from_logits)
     if logits is None:
         return FAILED
-    return average("bounded_mean", np.square(sigmoid(logits) - labels), targets=labels)
+    statistic = average("bounded_mean", np.square(sigmoid(logits) - labels), targets=labels)
+    return with_patients(statistic, patients, y_true)
 
 
 def calibration_slope(
-    y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None
+    y_true: ArrayLike,
+    y_score: ArrayLike,
+    *,
+    from_logits: bool | None = None,
+    patients: Iterable[Hashable] | None = None,
 ) -> Statistic:
     """Compute the slope of a logistic regression of the labels on the logits.
 
@@ -153,6 +168,9 @@ def calibration_slope(
         The float score of class 1, or of each class.
     from_logits : bool
         Whether the scores are logits or probabilities. Required.
+    patients : array-like of shape (n,), optional
+        An ID for the patient of each row. It widens the confidence interval to allow for patients
+        with several rows.
 
     Returns
     -------
@@ -177,11 +195,16 @@ def calibration_slope(
     labels, logits = _binary_logits(kind, y_true, y_score, from_logits=from_logits)
     if logits is None:
         return FAILED
-    return from_numbers(kind, *recalibration.sum_logits(labels, logits))
+    statistic = from_numbers(kind, *recalibration.sum_logits(labels, logits))
+    return with_labeled_patients(statistic, patients, y_true)
 
 
 def calibration_intercept(
-    y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None
+    y_true: ArrayLike,
+    y_score: ArrayLike,
+    *,
+    from_logits: bool | None = None,
+    patients: Iterable[Hashable] | None = None,
 ) -> Statistic:
     """Compute the calibration-in-the-large, in log-odds.
 
@@ -197,6 +220,9 @@ def calibration_intercept(
         The float score of class 1, or of each class.
     from_logits : bool
         Whether the scores are logits or probabilities. Required.
+    patients : array-like of shape (n,), optional
+        An ID for the patient of each row. It widens the confidence interval to allow for patients
+        with several rows.
 
     Returns
     -------
@@ -222,7 +248,8 @@ def calibration_intercept(
         return FAILED
     sums = recalibration.sum_logits(labels, logits)
     # Only the slope needs the last sum, that of the positives' logits, so it is not sent.
-    return from_numbers(kind, *sums[:-1])
+    statistic = from_numbers(kind, *sums[:-1])
+    return with_labeled_patients(statistic, patients, y_true)
 
 
 def _binary_logits(

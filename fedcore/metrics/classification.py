@@ -17,11 +17,14 @@ from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.gain_interval import with_terms
 from fedcore.metrics.inputs import check_labels, decide, scored_classes
 from fedcore.metrics.means import average
+from fedcore.metrics.patients import with_labeled_patients, with_patients
 from fedcore.metrics.registry import KINDS, StatisticKind, read_entries
 from fedcore.metrics.statistic import FAILED, Statistic, from_occurrences
 from fedcore.protocol.interval_types import NoInterval
 
 if TYPE_CHECKING:
+    from collections.abc import Hashable, Iterable
+
     from numpy.typing import ArrayLike
 
     from fedcore.metrics.inputs import LabelDecisions
@@ -35,7 +38,13 @@ _FN = 2
 _PER_CLASS = 3
 
 
-def accuracy(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = None) -> Statistic:
+def accuracy(
+    y_true: ArrayLike,
+    y_pred: ArrayLike,
+    *,
+    from_logits: bool | None = None,
+    patients: Iterable[Hashable] | None = None,
+) -> Statistic:
     """Compute the fraction of correct predictions.
 
     Parameters
@@ -49,6 +58,9 @@ def accuracy(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None =
     from_logits : bool, optional
         Whether scores are logits or probabilities. Required for a single score per sample, whose
         threshold is then 0 or 0.5.
+    patients : array-like of shape (n,), optional
+        An ID for the patient of each row. It widens the confidence interval to allow for patients
+        with several rows.
 
     Returns
     -------
@@ -71,7 +83,8 @@ def accuracy(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None =
     if decisions is None:
         return FAILED
     is_correct = decisions.labels == decisions.predicted
-    return average("proportion", is_correct, targets=decisions.labels)
+    statistic = average("proportion", is_correct, targets=decisions.labels)
+    return with_patients(statistic, patients, y_true)
 
 
 def precision(
@@ -80,6 +93,7 @@ def precision(
     *,
     from_logits: bool | None = None,
     num_classes: int | None = None,
+    patients: Iterable[Hashable] | None = None,
 ) -> Statistic:
     """Compute the precision of class 1, or its macro average if there are more than two classes.
 
@@ -97,6 +111,9 @@ def precision(
     num_classes : int, optional
         Required for predicted labels of more than two classes, because a site may lack some of
         them.
+    patients : array-like of shape (n,), optional
+        An ID for the patient of each row. It widens the confidence interval to allow for patients
+        with several rows.
 
     Returns
     -------
@@ -117,7 +134,8 @@ def precision(
     0.5
     """
     decisions = decide(y_true, y_pred, from_logits=from_logits)
-    return _count_by_class("precision", decisions, num_classes)
+    statistic = _count_by_class("precision", decisions, num_classes)
+    return with_labeled_patients(statistic, patients, y_true)
 
 
 def recall(
@@ -126,6 +144,7 @@ def recall(
     *,
     from_logits: bool | None = None,
     num_classes: int | None = None,
+    patients: Iterable[Hashable] | None = None,
 ) -> Statistic:
     """Compute the recall (sensitivity) of class 1, or its macro average for more than two classes.
 
@@ -143,6 +162,9 @@ def recall(
     num_classes : int, optional
         Required for predicted labels of more than two classes, because a site may lack some of
         them.
+    patients : array-like of shape (n,), optional
+        An ID for the patient of each row. It widens the confidence interval to allow for patients
+        with several rows.
 
     Returns
     -------
@@ -163,7 +185,8 @@ def recall(
     1.0
     """
     decisions = decide(y_true, y_pred, from_logits=from_logits)
-    return _count_by_class("recall", decisions, num_classes)
+    statistic = _count_by_class("recall", decisions, num_classes)
+    return with_labeled_patients(statistic, patients, y_true)
 
 
 def f1(
@@ -172,6 +195,7 @@ def f1(
     *,
     from_logits: bool | None = None,
     num_classes: int | None = None,
+    patients: Iterable[Hashable] | None = None,
 ) -> Statistic:
     """Compute the F1 score of class 1, or its macro average if there are more than two classes.
 
@@ -189,6 +213,9 @@ def f1(
     num_classes : int, optional
         Required for predicted labels of more than two classes, because a site may lack some of
         them.
+    patients : array-like of shape (n,), optional
+        An ID for the patient of each row. It widens the confidence interval to allow for patients
+        with several rows.
 
     Returns
     -------
@@ -209,7 +236,8 @@ def f1(
     0.667
     """
     decisions = decide(y_true, y_pred, from_logits=from_logits)
-    return _count_by_class("f1", decisions, num_classes)
+    statistic = _count_by_class("f1", decisions, num_classes)
+    return with_labeled_patients(statistic, patients, y_true)
 
 
 def confusion_matrix(

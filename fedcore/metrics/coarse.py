@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter
+from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -17,10 +18,11 @@ import numpy as np
 from fedcore.metrics import recalibration
 from fedcore.metrics.calibration_metrics import CALIBRATION_BINS, SUMS_PER_BIN
 from fedcore.metrics.ranking import find_score_bins, score_bins
-from fedcore.metrics.statistic import Statistic
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
+
+    from fedcore.metrics.statistic import Statistic
 
 BIN_COUNTS = (2, 4, 8, 16, 32, 64, 128)
 _SAMPLES_PER_BIN = 8
@@ -65,7 +67,7 @@ def coarsen(statistic: Statistic, bins: int) -> Statistic:
         fine_bin = (index // entries_per_bin) % fine_bins
         start = starts[bisect_right(starts, fine_bin) - 1]
         entries[index - entries_per_bin * (fine_bin - start)] += value
-    return Statistic(statistic.kind, statistic.classes, dict(entries), statistic.dependent)
+    return replace(statistic, entries=dict(entries), terms=())
 
 
 def _plan_merging(statistic: Statistic, bins: int) -> _Merging:

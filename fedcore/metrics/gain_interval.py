@@ -90,7 +90,8 @@ def paired_difference(first: Statistic, second: Statistic) -> Uncertainty:
     Efron and Tibshirani, An Introduction to the Bootstrap, 1993, chapter 13.
     """
     # Resampling assumes independent samples, and those of the same person are not independent.
-    if first.dependent or second.dependent:
+    has_repeated_patients = first.row_counts.design_effect > 1
+    if first.dependent or second.dependent or has_repeated_patients:
         return NoInterval.DEPENDENT
     if not (first.terms and second.terms):
         return NoInterval.UNPAIRED
@@ -162,7 +163,7 @@ def _make_resampler(statistic: Statistic, terms: SampleTerms) -> Resampler:
         else:
             values = sums[nonzero].astype(int).tolist()
         entries = dict(zip(indexes[nonzero].tolist(), values, strict=True))
-        value = Statistic(statistic.kind, statistic.classes, entries).value()
+        value = replace(statistic, entries=entries).value()
         return np.nan if value is None else value
 
     return resampled_value

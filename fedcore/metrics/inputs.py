@@ -108,7 +108,8 @@ def check_labels(labels: NDArray[np.int64], classes: int, advice: str = "") -> N
         raise MetricInputError(f"class labels must be from 0 to {classes - 1}{advice}")
 
 
-def _check_scores(scores: NDArray[Any], *, from_logits: bool | None) -> None:
+def check_scores(scores: NDArray[Any], *, from_logits: bool | None) -> None:
+    """Raise `MetricInputError` unless float scores of any shape are what ``from_logits`` says."""
     if from_logits is None:
         raise MetricInputError(
             "pass from_logits=True if the scores are logits, or from_logits=False if they are "
@@ -139,7 +140,7 @@ def decide(
         return LabelDecisions(labels, scores.astype(np.int64), classes=None)
 
     # A single float is the score of class 1.
-    _check_scores(scores, from_logits=from_logits)
+    check_scores(scores, from_logits=from_logits)
     check_labels(labels, 2, ", because there is one score for each sample")
     threshold = 0 if from_logits else 0.5
     return LabelDecisions(labels, (scores > threshold).astype(np.int64), classes=2)
@@ -161,7 +162,7 @@ def class_logits(
     (m, 1) for two classes.
     """
     classes = scores.shape[1] if scores.ndim == 2 else 2
-    _check_scores(scores, from_logits=from_logits)
+    check_scores(scores, from_logits=from_logits)
     check_labels(labels, classes)
     scores = scores.astype(np.float64)
 

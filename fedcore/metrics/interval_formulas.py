@@ -1,4 +1,4 @@
-"""Formulas of 95% confidence intervals for independent samples.
+"""Formulas of 95% confidence intervals, for independent samples or patients.
 
 Each raises `ArithmeticError` or `ValueError` where it does not apply.
 """
@@ -6,7 +6,7 @@ Each raises `ArithmeticError` or `ValueError` where it does not apply.
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -14,6 +14,7 @@ from fedcore.protocol.interval_types import ConfidenceInterval
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from fractions import Fraction
 
     from numpy.typing import NDArray
 
@@ -23,6 +24,8 @@ MIN_SAMPLES = 10
 """Approximations are not trusted below this."""
 MIN_PER_CLASS = 5
 """The same for the positives, and for the negatives."""
+_ROUNDING = 1e-30
+"""A variance below this fraction of the squared mean is nothing but rounding errors."""
 _Z = 1.959963984540054
 """The 97.5% quantile of the standard normal distribution."""
 
@@ -99,3 +102,69 @@ def delong(negatives: NDArray[np.float64], positives: NDArray[np.float64]) -> Co
     variance = variance_of_mean(negatives, negative_placements)
     variance += variance_of_mean(positives, positive_placements)
     return on_logit_scale(area, variance, "DeLong")
+
+
+# Means of cases that are grouped by patient
+
+
+class PatientMoments(NamedTuple):
+    """Sums over patients, each of whom has a *count* of cases and a *total* of their values."""
+
+    counts: Fraction
+    totals: Fraction
+    squared_counts: Fraction
+    products: Fraction
+    squared_totals: Fraction
+
+    def with_patient(self, value: int) -> PatientMoments:
+        """Return the sums with one more patient of typical size, whose cases have this value."""
+        count = self.squared_counts / self.counts
+        total = count * value
+        added = (count, total, count * count, count * total, total * total)
+        return PatientMoments(*(old + new for old, new in zip(self, added, strict=True)))
+
+
+def _student_by_patient(moments: PatientMoments) -> ConfidenceInterval:
+    """Return the t interval of the mean over cases, with the variance of a ratio of sums.
+
+    See Cochran, Sampling Techniques, 1977, section 9A.1.
+    """
+    mean = moments.totals / moments.counts
+    # The sum over patients of (total - mean * count)².
+    residual_squares = (
+        moments.squared_totals - 2 * mean * moments.products + mean**2 * moments.squared_counts
+    )
+    # Patients with unequal numbers of cases are worth fewer equal ones.
+    patients = moments.counts**2 / moments.squared_counts
+    variance = residual_squares / moments.counts**2 * patients / (patients - 1)
+    if variance <= _ROUNDING * mean**2:  # all values are the same
+        return ConfidenceInterval(low=float(mean), high=float(mean), method="Student's t")
+    return student(float(mean), math.sqrt(variance), float(patients))
+
+
+def score_by_patient(moments: PatientMoments) -> ConfidenceInterval:
+    """Return an interval for the mean of scores from 0 to 1.
+
+    A small sample often lacks the rare failures, such as missed lesions, and then looks precise. So
+    the lower limit assumes one more patient with the score 0, and the upper limit one with the
+    score 1. Agresti and Coull (The American Statistician 52, 1998) pad a proportion similarly.
+    """
+    low = _student_by_patient(moments.with_patient(0)).low
+    high = _student_by_patient(moments.with_patient(1)).high
+    return ConfidenceInterval(low=max(low, 0), high=min(high, 1), method="by patient")
+
+
+def skewed_by_patient(moments: PatientMoments) -> ConfidenceInterval:
+    """Return an interval for the mean of unbounded values, such as distances.
+
+    Those have a long upper tail, so the upper limit is that of the mean's logarithm.
+    """
+    symmetric = _student_by_patient(moments)
+    if symmetric.low == symmetric.high:
+        raise ArithmeticError("no variation")
+    high = symmetric.high
+    # A mean that cannot be told from 0 has no useful logarithm.
+    if symmetric.low > 0:
+        mean = float(moments.totals / moments.counts)
+        high = mean * math.exp((high - mean) / mean)
+    return ConfidenceInterval(low=symmetric.low, high=high, method="by patient")

@@ -15,10 +15,13 @@ import numpy as np
 from fedcore.metrics import interval_formulas
 from fedcore.metrics.gain_interval import with_terms
 from fedcore.metrics.inputs import to_array
+from fedcore.metrics.patients import with_patients
 from fedcore.metrics.registry import FIXED_POINT_ONE, KINDS, StatisticKind, read_entries
 from fedcore.metrics.statistic import Statistic, from_numbers
 
 if TYPE_CHECKING:
+    from collections.abc import Hashable, Iterable
+
     from numpy.typing import ArrayLike, NDArray
 
     from fedcore.metrics.registry import Entries
@@ -30,13 +33,16 @@ _ROUNDING = 1e-12
 """A variation below this fraction of the sum of squares may be nothing but rounding errors."""
 
 
-def mean(values: ArrayLike) -> Statistic:
+def mean(values: ArrayLike, *, patients: Iterable[Hashable] | None = None) -> Statistic:
     """Compute the mean of per-sample values, such as losses.
 
     Parameters
     ----------
     values : array-like
         Floats, integers or bools of any shape.
+    patients : array-like of shape (n,), optional
+        An ID for the patient of each row. It widens the confidence interval to allow for patients
+        with several rows.
 
     Returns
     -------
@@ -54,7 +60,8 @@ def mean(values: ArrayLike) -> Statistic:
     >>> (mean([1.0, 2.0]) + mean([6.0])).value()
     3.0
     """
-    return average("mean", values)
+    statistic = average("mean", values)
+    return with_patients(statistic, patients, values)
 
 
 def ratio(numerator: float, denominator: float) -> Statistic:
@@ -182,7 +189,7 @@ KINDS["proportion"] = StatisticKind(
     interval=_proportion_interval,
     observations=count_values,
 )
-# The mean of values from 0 to 1, such as the Brier score and the Dice score.
+# The mean of values from 0 to 1, such as the Brier score.
 KINDS["bounded_mean"] = StatisticKind(
     size=lambda _: 3,
     value=quotient,

@@ -9,18 +9,29 @@ import math
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from fedcore.metrics.classes import class_results, leave_threshold_to_sum, withhold_rare_classes
 from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.registry import KINDS
-from fedcore.metrics.statistic import MAX_ENTRIES, Statistic, add_statistics, reveals_scores
+from fedcore.metrics.statistic import (
+    MAX_ENTRIES,
+    Statistic,
+    add_statistics,
+    has_named_classes,
+    reveals_scores,
+)
 from fedcore.protocol.interval_types import NoInterval, Uncertainty
 from fedcore.protocol.messages import MAX_METRICS
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
+    from fedcore.protocol.interval_types import ClassResult
     from fedcore.protocol.messages import ReportContent, UpdateReport
 
 LOSS = "loss"
+POOR_RESOLUTION = 0.05
+"""A value whose error from binning may exceed this has a caveat. The actual error is usually a
+small part of the resolution."""
 
 
 class ClientMetrics(NamedTuple):
@@ -120,12 +131,41 @@ class ClientMetrics(NamedTuple):
             return Statistic.from_text(self.statistics[name]).interval()
         return (self.intervals or {}).get(name, NoInterval.ONLY_VALUE)
 
+    def without_rare_classes(self, min_people: int) -> ClientMetrics:
+        """Return the metrics as if nobody had the classes that fewer people have."""
+        metrics = dict(self.metrics)
+        texts = dict(self.statistics or {})
+        for name, statistic in self._statistics_by_class().items():
+            released = withhold_rare_classes(statistic, min_people)
+            texts[name] = released.to_text()
+            # The client's own value has all classes, too.
+            metrics.pop(name, None)
+            value = released.value()
+            if value is not None:
+                metrics[name] = value
+        return self._replace(metrics=metrics, statistics=texts)
+
+    def with_pooled_threshold(self, min_people: int) -> ClientMetrics:
+        """Return the metrics for a masked sum, which then hides the classes of fewer people."""
+        texts = dict(self.statistics or {})
+        for name, statistic in self._statistics_by_class().items():
+            texts[name] = leave_threshold_to_sum(statistic, min_people).to_text()
+        return self._replace(statistics=texts)
+
+    def _statistics_by_class(self) -> dict[str, Statistic]:
+        return {
+            name: Statistic.from_text(text)
+            for name, text in (self.statistics or {}).items()
+            if has_named_classes(text)
+        }
+
     def pool(self) -> PooledMetrics:
         """Turn each statistic into a value. Other metrics keep their means."""
         texts = self.statistics or {}
         from_statistics = {}
         details = {}
         error_bounds = {}
+        classes = {}
         for name, text in texts.items():
             statistic = Statistic.from_text(text)
             value = statistic.value()
@@ -137,10 +177,13 @@ class ClientMetrics(NamedTuple):
             detail = statistic.detail()
             if detail is not None:
                 details[name] = detail
+            results = class_results(statistic)
+            if results:
+                classes[name] = results
 
         means = {name: value for name, value in self.metrics.items() if name not in texts}
         values = dict(sorted((means | from_statistics).items()))
-        return PooledMetrics(values, sorted(from_statistics), details, error_bounds)
+        return PooledMetrics(values, sorted(from_statistics), details, error_bounds, classes)
 
 
 class PooledMetrics(NamedTuple):
@@ -152,6 +195,21 @@ class PooledMetrics(NamedTuple):
     details: dict[str, dict[str, Any]]
     resolution: dict[str, float]
     """For each AUC and average precision: an upper bound on the error from ties within bins."""
+    classes: dict[str, list[ClassResult]]
+    """The results by class of the metrics whose classes have names."""
+
+    @property
+    def inexact(self) -> list[str]:
+        """The metrics by class whose value is too uncertain to compare two models.
+
+        A mean that leaves out infinite values would favor the model that misses more.
+        """
+        names = []
+        for name, results in self.classes.items():
+            has_wide_bounds = self.resolution.get(name, 0) > POOR_RESOLUTION
+            if has_wide_bounds or any(result.infinite for result in results):
+                names.append(name)
+        return names
 
 
 def combine(parts: Iterable[ClientMetrics]) -> ClientMetrics:

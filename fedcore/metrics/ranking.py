@@ -17,12 +17,13 @@ from fedcore.metrics import interval_formulas
 from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.gain_interval import with_terms
 from fedcore.metrics.inputs import class_logits, flatten, scored_classes
+from fedcore.metrics.patients import with_labeled_patients
 from fedcore.metrics.registry import KINDS, StatisticKind, read_reals
 from fedcore.metrics.statistic import FAILED, Statistic, from_occurrences
 from fedcore.protocol.interval_types import NoInterval
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Hashable, Iterable
 
     from numpy.typing import ArrayLike, NDArray
 
@@ -43,7 +44,13 @@ _MAX_CLASSES = 64
 _CURVE_POINTS = 60
 
 
-def roc_auc(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None) -> Statistic:
+def roc_auc(
+    y_true: ArrayLike,
+    y_score: ArrayLike,
+    *,
+    from_logits: bool | None = None,
+    patients: Iterable[Hashable] | None = None,
+) -> Statistic:
     """Compute the area under the ROC curve; for 3 to 64 classes, its one-vs-rest macro average.
 
     Scores are counted in a histogram of their logits. For two classes, its bins are 0.0012 wide
@@ -60,6 +67,9 @@ def roc_auc(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None =
         shape of ``y_true``, the score of class 1 in a binary problem.
     from_logits : bool
         Whether the scores are logits or probabilities. Required.
+    patients : array-like of shape (n,), optional
+        An ID for the patient of each row. It widens the confidence interval to allow for patients
+        with several rows.
 
     Returns
     -------
@@ -82,11 +92,16 @@ def roc_auc(y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None =
     >>> first.value(), second.value(), (first + second).value()
     (1.0, 1.0, 0.75)
     """
-    return _count_in_bins("roc_auc", y_true, y_score, from_logits=from_logits)
+    statistic = _count_in_bins("roc_auc", y_true, y_score, from_logits=from_logits)
+    return with_labeled_patients(statistic, patients, y_true)
 
 
 def average_precision(
-    y_true: ArrayLike, y_score: ArrayLike, *, from_logits: bool | None = None
+    y_true: ArrayLike,
+    y_score: ArrayLike,
+    *,
+    from_logits: bool | None = None,
+    patients: Iterable[Hashable] | None = None,
 ) -> Statistic:
     """Compute the average precision, without interpolation.
 
@@ -101,6 +116,9 @@ def average_precision(
         shape of ``y_true``, the score of class 1 in a binary problem.
     from_logits : bool
         Whether the scores are logits or probabilities. Required.
+    patients : array-like of shape (n,), optional
+        An ID for the patient of each row. It widens the confidence interval to allow for patients
+        with several rows.
 
     Returns
     -------
@@ -119,7 +137,8 @@ def average_precision(
     >>> average_precision([0, 1], [0.8, 0.4], from_logits=False).value()
     0.5
     """
-    return _count_in_bins("average_precision", y_true, y_score, from_logits=from_logits)
+    statistic = _count_in_bins("average_precision", y_true, y_score, from_logits=from_logits)
+    return with_labeled_patients(statistic, patients, y_true)
 
 
 def labeled_logits(

@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 from fedcore.protocol.interval_types import NoInterval
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     import numpy as np
     from numpy.typing import NDArray
 
-    from fedcore.protocol.interval_types import Uncertainty
+    from fedcore.protocol.interval_types import ClassResult, Uncertainty
 
 Entries: TypeAlias = "Mapping[int, int]"
 """The entries that are not zero, by index."""
@@ -43,6 +43,17 @@ class SampleTerms(NamedTuple):
     """What it adds to them: floats of shape (n, k)."""
     targets: NDArray[Any]
     """Of shape (n,), or empty if unknown. They show whether two evaluations had the same order."""
+
+
+class ClassLayout(NamedTuple):
+    """The block of entries that a kind has for each named class (`fedcore.metrics.classes`)."""
+
+    size: int
+    """Number of entries in a block."""
+    first_label_entry: int
+    """Where the kind's own entries that depend on the true labels begin."""
+    result: Callable[[str, Entries], ClassResult]
+    """Takes a class's name and its block, and returns its row of the report."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +86,15 @@ class StatisticKind:
     """Number of observations that the interval takes to be independent."""
     resampler: Callable[[SampleTerms, int], Resampler | None] | None = None
     """A shortcut for the bootstrap, which otherwise rebuilds the entries for each resample."""
+    layout: ClassLayout | None = None
+    """Set if the classes have names."""
+    of_patient: Callable[[Entries], Entries] | None = None
+    """Takes the sums over one patient's rows, and returns what that patient adds to the entries."""
+
+    @property
+    def unit(self) -> int:
+        """The entry that stands for 1."""
+        return FIXED_POINT_ONE if self.is_real else 1
 
     @property
     def entry_bytes(self) -> int:
@@ -85,12 +105,23 @@ class StatisticKind:
         """Return whether a statistic of this kind can have this number of classes."""
         if self.max_classes == 0:
             return classes == 0
-        return 2 <= classes <= self.max_classes
+        # Named classes do not include the background.
+        min_classes = 2 if self.layout is None else 1
+        return min_classes <= classes <= self.max_classes
 
 
 KINDS: dict[str, StatisticKind] = {}
 MEANS = ("ratio", "proportion", "mean", "bounded_mean")
 """The kinds whose value is a sum divided by a count."""
+
+
+def add_up(parts: Iterable[Entries]) -> dict[int, int]:
+    """Return the sum of several sets of entries."""
+    sums: dict[int, int] = {}
+    for part in parts:
+        for index, value in part.items():
+            sums[index] = sums.get(index, 0) + value
+    return sums
 
 
 def read_entries(entries: Entries, start: int, count: int) -> list[int]:

@@ -16,11 +16,14 @@ from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.gain_interval import with_terms
 from fedcore.metrics.inputs import shape_mismatch, to_array
 from fedcore.metrics.means import average, count_values, mean_and_error, quotient
+from fedcore.metrics.patients import with_patients
 from fedcore.metrics.registry import KINDS, StatisticKind, read_entries
 from fedcore.metrics.statistic import FAILED, Statistic, from_numbers
 from fedcore.protocol.interval_types import NoInterval
 
 if TYPE_CHECKING:
+    from collections.abc import Hashable, Iterable
+
     from numpy.typing import ArrayLike, NDArray
 
     from fedcore.metrics.registry import Entries
@@ -41,13 +44,18 @@ class _R2Sums(NamedTuple):
     errors_times_targets: Fraction
 
 
-def rmse(y_true: ArrayLike, y_pred: ArrayLike) -> Statistic:
+def rmse(
+    y_true: ArrayLike, y_pred: ArrayLike, *, patients: Iterable[Hashable] | None = None
+) -> Statistic:
     """Compute the root mean squared error, in the unit of the targets.
 
     Parameters
     ----------
     y_true, y_pred : array-like
         Targets and predictions, as floats of the same shape apart from axes of length 1.
+    patients : array-like of shape (n,), optional
+        An ID for the patient of each row. It widens the confidence interval to allow for patients
+        with several rows.
 
     Returns
     -------
@@ -67,16 +75,22 @@ def rmse(y_true: ArrayLike, y_pred: ArrayLike) -> Statistic:
     3.0
     """
     truth, predicted = _align(y_true, y_pred)
-    return average("rmse", np.square(truth - predicted), targets=truth)
+    statistic = average("rmse", np.square(truth - predicted), targets=truth)
+    return with_patients(statistic, patients, y_true)
 
 
-def r2(y_true: ArrayLike, y_pred: ArrayLike) -> Statistic:
+def r2(
+    y_true: ArrayLike, y_pred: ArrayLike, *, patients: Iterable[Hashable] | None = None
+) -> Statistic:
     """Compute the coefficient of determination of one output.
 
     Parameters
     ----------
     y_true, y_pred : array-like of shape (n,) or (n, 1)
         Targets and predictions, as floats.
+    patients : array-like of shape (n,), optional
+        An ID for the patient of each row. It widens the confidence interval to allow for patients
+        with several rows.
 
     Returns
     -------
@@ -113,7 +127,8 @@ def r2(y_true: ArrayLike, y_pred: ArrayLike) -> Statistic:
         # adds to them: the squared errors, the samples, the targets and the squared targets.
         return range(4), np.column_stack([errors**2, np.ones_like(truth), truth, truth**2])
 
-    return with_terms(from_numbers("r2", *sums), sample_terms, truth)
+    statistic = with_terms(from_numbers("r2", *sums), sample_terms, truth)
+    return with_patients(statistic, patients, y_true)
 
 
 # Entries

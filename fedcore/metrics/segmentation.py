@@ -1,77 +1,227 @@
-"""Metrics of a label for each pixel: the Dice score."""
+"""Metrics of a mask for each class: the Dice score."""
 
 from __future__ import annotations
 
-import math
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from fedcore.metrics.inputs import IGNORED_LABEL, decide, to_array
-from fedcore.metrics.means import average
+from fedcore.metrics.class_means import (
+    DETECTED,
+    PREDICTED,
+    add_values,
+    class_means_kind,
+    class_result,
+    read_count,
+)
+from fedcore.metrics.classes import CASES, empty_statistic
+from fedcore.metrics.errors import MetricInputError
+from fedcore.metrics.inputs import (
+    IGNORED_LABEL,
+    check_labels,
+    check_scores,
+    flatten,
+    shape_mismatch,
+    to_array,
+)
+from fedcore.metrics.registry import KINDS
 from fedcore.metrics.statistic import FAILED, Statistic
 
 if TYPE_CHECKING:
-    from numpy.typing import ArrayLike, NDArray
+    from collections.abc import Hashable, Iterable, Sequence
 
-_BACKGROUND = 0
+    from numpy.typing import NDArray
+
+    from fedcore.metrics.registry import Entries
+    from fedcore.protocol.interval_types import ClassResult
 
 
-def dice(y_true: ArrayLike, y_pred: ArrayLike, *, from_logits: bool | None = None) -> Statistic:
-    """Compute the mean Dice score over all images and foreground classes.
+class _Areas(NamedTuple):
+    """The pixels of each class in one case, as integers of shape (classes,)."""
 
-    Empty true masks are left out, as in MONAI.
+    true: NDArray[Any]
+    predicted: NDArray[Any]
+    overlap: NDArray[Any]
+
+
+def dice(
+    y_true: Any,
+    y_pred: Any,
+    *,
+    labels: Mapping[int, str] | None = None,
+    channels: Sequence[str | None] | None = None,
+    from_logits: bool | None = None,
+    patients: Iterable[Hashable] | None = None,
+) -> Statistic:
+    """Compute the mean Dice score of each class over its cases, and the mean over the classes.
+
+    A case that lacks a class has no score for it, as in MONAI. If the model finds the class there,
+    the report counts a false alarm. Pass either ``labels`` or ``channels``.
 
     Parameters
     ----------
-    y_true : array-like of shape (n, d1, ...)
-        The class of each pixel as an integer, with 0 for the background. Labels of -100 are
-        ignored.
-    y_pred : array-like
-        A score for each class, of shape (n, classes, d1, ...) or (n, d1, ..., classes); or, in the
-        shape of ``y_true``, the float score of class 1 in a binary problem, or the predicted label
-        as an integer or bool.
+    y_true : array-like of shape (n, ...), or list of n arrays
+        The true masks. In a list, the cases may differ in size. Pixels of -100 are ignored.
+    y_pred : array-like of shape (n, ...), or list of n arrays
+        The predicted masks, or scores.
+    labels : dict of int to str, optional
+        For label maps: the name of each label to score, such as ``{1: "liver", 2: "tumor"}``. A
+        true mask has the shape (d1, ...) or (1, d1, ...). A prediction is a label map, or the score
+        of label 1 in that shape, or has a score for each label, of shape (labels, d1, ...).
+    channels : list of str or None, optional
+        For masks of 0 and 1 with the shape (channels, d1, ...): the name of each channel. Regions
+        may overlap, and each channel's score is compared with a threshold. For one-hot masks, name
+        the background's channel None; then the highest score wins.
     from_logits : bool, optional
-        Whether scores are logits or probabilities. Required for a single score per sample, whose
-        threshold is then 0 or 0.5.
+        Whether scores are logits or probabilities. Required for scores that are compared with a
+        threshold, which is then 0 or 0.5.
+    patients : array-like of shape (n,), optional
+        An ID for the patient of each case. By default, each case is another patient.
 
     Returns
     -------
     Statistic
-        The sum of the scores, their number and the sum of their squares. It fails if a prediction
-        is NaN.
+        Counts and sums for each class, as from `by_class`. It fails if a prediction is NaN.
 
     Raises
     ------
     MetricInputError
-        The shapes do not match, a label or probability is out of range, or ``from_logits`` is
-        missing.
+        The shapes do not match, a label or probability is out of range, or an argument is missing.
 
     Examples
     --------
     >>> from fedcore.metrics import dice
-    >>> dice([[0, 1, 1, 0]], [[0, 0, 1, 1]]).value()
+    >>> dice([[0, 1, 1, 2]], [[0, 1, 1, 0]], labels={1: "liver", 2: "tumor"}).value()
     0.5
     """
-    decisions = decide(y_true, y_pred, from_logits=from_logits)
-    if decisions is None:
-        return FAILED
-    labels, predicted, _ = decisions
-    classes = int(max(labels.max(initial=0), predicted.max(initial=0))) + 1
+    empty = empty_statistic("dice", _read_names(labels, channels))
+    if len(y_true) != len(y_pred):
+        raise MetricInputError(f"there are {len(y_true)} true masks and {len(y_pred)} predictions")
 
-    # The decisions are flat and lack the ignored pixels, so find the image of each of them.
-    truth = to_array(y_true)
-    pixels_per_image = max(math.prod(truth.shape[1:]), 1)
-    image_of_pixel = np.flatnonzero(truth != IGNORED_LABEL) // pixels_per_image
+    # 1. Count the pixels of each case and class.
+    counts = np.zeros((len(y_true), len(_Areas._fields), empty.classes), np.int64)
+    for case, masks in enumerate(zip(y_true, y_pred, strict=True)):
+        truth, prediction = map(to_array, masks)
+        if np.isnan(prediction).any():
+            return FAILED
+        if labels is not None:
+            counts[case] = _count_labels(truth, prediction, list(labels), from_logits=from_logits)
+        elif channels is not None:
+            counts[case] = _count_channels(truth, prediction, channels, from_logits=from_logits)
+    areas = _Areas(*counts.swapaxes(0, 1))
 
-    def areas(pixel_labels: NDArray[np.int64]) -> NDArray[np.intp]:
-        """Count the pixels, with a row for each image and a column for each foreground class."""
-        cells = image_of_pixel * classes + pixel_labels
-        counts = np.bincount(cells, minlength=len(truth) * classes).reshape(-1, classes)
-        return counts[:, _BACKGROUND + 1 :]
+    # 2. Score the cases that have the class.
+    scores = np.full(areas.true.shape, np.nan)
+    np.divide(2 * areas.overlap, areas.true + areas.predicted, out=scores, where=areas.true > 0)
+    return add_values(empty, scores, areas.predicted > 0, patients)
 
-    true_areas = areas(labels)
-    both_areas = true_areas + areas(predicted)
-    overlaps = areas(np.where(labels == predicted, labels, _BACKGROUND))
-    is_present = true_areas > 0
-    return average("bounded_mean", 2 * overlaps[is_present] / both_areas[is_present])
+
+def _read_names(
+    labels: Mapping[int, str] | None, channels: Sequence[str | None] | None
+) -> list[str]:
+    """Return the names of the classes that are scored."""
+    if labels is None and channels is not None:
+        if isinstance(channels, str | Mapping):
+            raise MetricInputError("channels must be a list with the name of each channel")
+        return [name for name in channels if name is not None]
+    if channels is None and labels is not None:
+        has_numbers = all(isinstance(label, int | np.integer) and label >= 0 for label in labels)
+        if not isinstance(labels, Mapping) or not has_numbers:
+            raise MetricInputError('labels must map whole numbers to names, as in {1: "liver"}')
+        return list(labels.values())
+    raise MetricInputError(
+        'dice needs either labels={1: "liver", ...} for label maps, or channels=["tumor", ...] '
+        "for masks with a channel for each class"
+    )
+
+
+def _count_labels(
+    truth: NDArray[Any], prediction: NDArray[Any], labels: list[int], *, from_logits: bool | None
+) -> _Areas:
+    """Count the pixels of these labels in one case, whose arrays have any shape and dtype."""
+    true_map, scores = flatten(truth[np.newaxis], prediction[np.newaxis])
+    if scores.ndim == 2:
+        check_labels(true_map, scores.shape[1])
+        check_labels(np.array(labels), scores.shape[1], ", because the model has no other scores")
+        predicted_map = scores.argmax(1)
+    elif _are_decisions(scores, from_logits=from_logits):
+        predicted_map = scores.astype(np.int64)
+    else:
+        predicted_map = _threshold(scores, from_logits=from_logits).astype(np.int64)
+        check_labels(np.array(labels), 2, ", because there is one score for each pixel")
+    if (predicted_map < 0).any():
+        raise MetricInputError("predicted labels must be whole numbers from 0")
+
+    def count(label_map: NDArray[Any]) -> NDArray[Any]:
+        return np.bincount(label_map, minlength=max(labels) + 1)[labels]
+
+    return _Areas(count(true_map), count(predicted_map), count(true_map[true_map == predicted_map]))
+
+
+def _count_channels(
+    truth: NDArray[Any],
+    prediction: NDArray[Any],
+    channels: Sequence[str | None],
+    *,
+    from_logits: bool | None,
+) -> _Areas:
+    """Count the pixels of the named channels in one case, whose arrays have any dtype."""
+    if truth.shape != prediction.shape:
+        raise shape_mismatch(truth, prediction)
+    if truth.ndim < 2 or len(truth) != len(channels):
+        raise MetricInputError(
+            f"channels has {len(channels)} names, but the mask of a case has the shape "
+            f"{truth.shape}; its first axis must be the channels"
+        )
+    truth = truth.reshape(len(channels), -1)
+    scores = prediction.reshape(truth.shape)
+    is_true = truth == 1
+    is_counted = truth != IGNORED_LABEL
+    if (is_counted & ~is_true & (truth != 0)).any():
+        raise MetricInputError("with channels, true masks must be 0 or 1; pass labels for a map")
+
+    is_one_hot = None in channels
+    is_binary = ((scores == 0) | (scores == 1)).all()
+    if is_binary and _are_decisions(scores, from_logits=from_logits):
+        is_predicted = scores == 1
+    elif is_one_hot:
+        is_predicted = scores.argmax(0) == np.arange(len(channels))[:, np.newaxis]
+    else:
+        is_predicted = _threshold(scores, from_logits=from_logits)
+    is_predicted &= is_counted
+
+    is_named = [name is not None for name in channels]
+    masks = (is_true, is_predicted, is_true & is_predicted)
+    return _Areas(*(np.count_nonzero(mask, axis=1)[is_named] for mask in masks))
+
+
+def _are_decisions(values: NDArray[Any], *, from_logits: bool | None) -> bool:
+    """Return whether predictions of any shape and dtype are labels rather than scores."""
+    if values.dtype.kind != "f":
+        return True
+    # MONAI keeps labels as floats.
+    return from_logits is None and bool((values == np.rint(values)).all())
+
+
+def _threshold(scores: NDArray[Any], *, from_logits: bool | None) -> NDArray[np.bool_]:
+    """Return where float scores of any shape stand for a probability above one half."""
+    check_scores(scores, from_logits=from_logits)
+    return scores > (0 if from_logits else 0.5)
+
+
+def _result_with_false_alarms(name: str, block: Entries) -> ClassResult:
+    """Return the row of a class, with how often the model has missed or imagined it."""
+    result = class_result(name, block)
+    cases = int(result.columns["cases"])
+    detected = read_count(block, DETECTED)
+    columns = {
+        "cases": cases,
+        "not found": cases - detected,
+        "cases without it": read_count(block, CASES) - cases,
+        "false alarms": read_count(block, PREDICTED) - detected,
+    }
+    return result.model_copy(update={"columns": columns})
+
+
+KINDS["dice"] = class_means_kind(_result_with_false_alarms)

@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import math
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from fractions import Fraction
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from urllib.parse import quote, unquote
 
 import numpy as np
 
 from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.interval_formulas import MIN_PER_CLASS
-from fedcore.metrics.registry import FIXED_POINT_ONE, FRACTION_BITS, KINDS, StatisticKind
+from fedcore.metrics.registry import FIXED_POINT_ONE, FRACTION_BITS, KINDS, StatisticKind, add_up
 from fedcore.protocol.interval_types import NoInterval
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Hashable, Iterable, Mapping
 
     from numpy.typing import NDArray
 
@@ -34,7 +35,51 @@ MAX_TERMS = 500_000
 bootstrap."""
 _HEADROOM_BITS = 7
 """An entry leaves room for its sign and for the sum of 64 such entries."""
-_SHAPE = re.compile(r"(?P<kind>[a-z_0-9]{1,32})/(?P<classes>[0-9]{1,4})")
+_SHAPE = re.compile(r"(?P<kind>[a-z_0-9]{1,32})/(?P<classes>[0-9]{1,4})(?P<names>(;[^;/]+)*)")
+MAX_NAME_CHARS = 64
+"""Maximum length of the name of a metric or a class."""
+
+
+class RowCounts(NamedTuple):
+    """How the rows of a statistic are spread over patients. All 0 if it was told no patients.
+
+    *Negatives* are the rows with the label 0, in a metric that counts labels. They are kept apart
+    because ill patients often have more rows.
+    """
+
+    negatives: int = 0
+    others: int = 0
+    weighted_negatives: int = 0
+    """The same rows, each counted as often as its patient has rows."""
+    weighted_others: int = 0
+
+    @property
+    def rows(self) -> int:
+        """Number of rows whose patient is known."""
+        return self.negatives + self.others
+
+    @property
+    def design_effect(self) -> Fraction:
+        """The factor by which a variance grows if the rows of each patient are all alike.
+
+        See Kish, Survey Sampling, 1965, section 5.4.
+        """
+        of_negatives = Fraction(self.weighted_negatives, max(self.negatives, 1))
+        of_others = Fraction(self.weighted_others, max(self.others, 1))
+        return max(of_negatives, of_others, Fraction(1))
+
+
+class PatientSums(NamedTuple):
+    """The sums over the rows of one patient."""
+
+    negatives: int
+    others: int
+    entries: Entries
+    """The argument of `StatisticKind.of_patient`."""
+
+
+TRAILING_ENTRIES = 1 + len(RowCounts._fields)
+"""In a message, the entries are followed by the mark of dependence and by the `RowCounts`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +102,13 @@ class Statistic:
         interval.
     terms : tuple
         Each sample's part of the entries, while a site compares two models. It is never sent.
+    names : tuple of str
+        The name of each class, if the metric is reported by class.
+    row_counts : tuple of int
+        How the rows are spread over patients, if the metric was told them.
+    patients : dict
+        The sums of each patient, by ID, so that a patient's rows may be in several batches. It is
+        never sent.
     """
 
     kind: str
@@ -64,6 +116,11 @@ class Statistic:
     entries: Entries = field(default_factory=dict, repr=False)
     dependent: bool = field(default=False, repr=False)
     terms: tuple[SampleTerms, ...] = field(default=(), repr=False, compare=False)
+    names: tuple[str, ...] = ()
+    row_counts: RowCounts = field(default=RowCounts(), repr=False)
+    patients: Mapping[Hashable, PatientSums] = field(
+        default_factory=dict, repr=False, compare=False
+    )
 
     def __add__(self, other: object) -> Statistic:
         """Return the statistic of the samples of both.
@@ -127,12 +184,23 @@ class Statistic:
             return kind.interval
         if self.dependent:
             return NoInterval.DEPENDENT
-        if self._has_less_support(MIN_PER_CLASS):
+        # A kind that keeps sums by patient allows for their rows itself.
+        entries = self.entries if kind.of_patient else self._as_independent_rows()
+        if kind.support is not None and kind.support(entries, self.classes) < MIN_PER_CLASS:
             return NoInterval.TOO_FEW
         try:
-            return kind.interval(self.entries, self.classes)
+            return kind.interval(entries, self.classes)
         except (ArithmeticError, ValueError):
             return NoInterval.TOO_FEW
+
+    def _as_independent_rows(self) -> Entries:
+        """Return the entries of as many independent rows as these rows are worth at least."""
+        design_effect = self.row_counts.design_effect
+        if design_effect == 1:
+            return self.entries
+        # Counts become fractional, which the formulas of the intervals accept.
+        convert: Any = round if KINDS[self.kind].is_real else float
+        return {index: convert(entry / design_effect) for index, entry in self.entries.items()}
 
     def _has_less_support(self, minimum: int) -> bool:
         """Return whether the value rests on fewer positives or negatives than ``minimum``."""
@@ -151,11 +219,12 @@ class Statistic:
 
     @property
     def shape(self) -> str:
-        """Kind and number of classes, such as ``f1/2``.
+        """Kind, number of classes and their names, such as ``f1/2`` or ``dice/2;liver;tumor``.
 
         Only statistics of the same shape can be added.
         """
-        return f"{self.kind}/{self.classes}"
+        names = "".join(f";{quote(name, safe=' ')}" for name in self.names)
+        return f"{self.kind}/{self.classes}{names}"
 
     @property
     def size(self) -> int:
@@ -166,11 +235,36 @@ class Statistic:
     def sent_entries(self) -> Entries:
         """The entries in a message.
 
-        Dependent observations are marked by one more entry, so that masks hide the mark as well.
+        What is known about the rows follows in `TRAILING_ENTRIES`, so that masks hide it as well.
         """
-        if self.dependent:
-            return {**self.entries, self.size: 1}
-        return self.entries
+        numbers = enumerate((int(self.dependent), *self.row_counts), start=self.size)
+        trailing = {index: number for index, number in numbers if number}
+        return {**self.entries, **trailing} if trailing else self.entries
+
+    def with_sent_entries(self, sent_entries: Entries) -> Self:
+        """Return a statistic of this shape with other entries.
+
+        Parameters
+        ----------
+        sent_entries : dict of int to int
+            The entries by position, as in `sent_entries`.
+
+        Returns
+        -------
+        Statistic
+            The statistic.
+        """
+        entries = {index: entry for index, entry in sent_entries.items() if entry}
+        trailing = range(self.size, self.size + TRAILING_ENTRIES)
+        dependence_mark, *row_counts = [entries.pop(index, 0) for index in trailing]
+        return type(self)(
+            self.kind,
+            self.classes,
+            entries,
+            dependent=bool(dependence_mark),
+            names=self.names,
+            row_counts=RowCounts(*row_counts),
+        )
 
     @property
     def is_valid(self) -> bool:
@@ -181,6 +275,8 @@ class Statistic:
         size = self.size
         limit = 2 ** (8 * kind.entry_bytes - _HEADROOM_BITS)
         lower_limit = -limit if kind.is_real else 0
+        if not all(0 <= count < limit for count in self.row_counts):
+            return False
         return all(
             0 <= index < size and lower_limit < value < limit
             for index, value in self.entries.items()
@@ -215,15 +311,13 @@ class Statistic:
             The text is malformed, or names an unknown kind.
         """
         shape, _, pairs = text.rpartition("/")
-        kind, classes = _parse_shape(shape)
+        kind, classes, names = _parse_shape(shape)
         entries = {}
         if pairs:
             for pair in pairs.split(","):
                 index, value = pair.split(":")
                 entries[int(index)] = int(value)
-        # See `sent_entries` for the mark after the last entry.
-        dependence_mark = entries.pop(KINDS[kind].size(classes), 0)
-        return cls(kind, classes, entries, dependent=bool(dependence_mark))
+        return cls(kind, classes, names=names).with_sent_entries(entries)
 
 
 FAILED = Statistic("failed")
@@ -231,27 +325,38 @@ FAILED = Statistic("failed")
 KINDS[FAILED.kind] = StatisticKind(size=lambda _: 0, value=None)
 
 
-def _parse_shape(shape: str) -> tuple[str, int]:
-    """Return the kind and the number of classes in a text such as ``f1/2``."""
+def is_name(name: object) -> bool:
+    """Return whether this can be the name of a metric or a class."""
+    return isinstance(name, str) and 0 < len(name) <= MAX_NAME_CHARS and name.isprintable()
+
+
+def _parse_shape(shape: str) -> tuple[str, int, tuple[str, ...]]:
+    """Return the kind, the number of classes and their names in a text such as ``f1/2``."""
     match = _SHAPE.fullmatch(shape)
-    if match is not None:
-        kind = match["kind"]
-        classes = int(match["classes"])
-        if kind in KINDS and KINDS[kind].supports(classes):
-            return kind, classes
-    raise ValueError("unknown kind of statistic, or invalid number of classes")
+    if match is None or match["kind"] not in KINDS:
+        raise ValueError("unknown kind of statistic")
+    kind = KINDS[match["kind"]]
+    classes = int(match["classes"])
+    if not kind.supports(classes):
+        raise ValueError("invalid number of classes")
+    names = tuple(unquote(name) for name in match["names"].split(";")[1:])
+    expected_names = 0 if kind.layout is None else classes
+    if len(names) != expected_names or not all(map(is_name, names)):
+        raise ValueError("invalid names of classes")
+    return match["kind"], classes, names
 
 
 def from_numbers(kind: str, *numbers: float | Fraction) -> Statistic:
     """Return a statistic whose entries are these real numbers; `FAILED` if any is not finite."""
     try:
-        entries = [_to_fixed_point(number) for number in numbers]
+        entries = [to_fixed_point(number) for number in numbers]
     except (OverflowError, ValueError):  # infinity or NaN
         return FAILED
     return Statistic(kind, 0, {index: entry for index, entry in enumerate(entries) if entry})
 
 
-def _to_fixed_point(number: float | Fraction) -> int:
+def to_fixed_point(number: float | Fraction) -> int:
+    """Return the entry that stands for a finite number."""
     if isinstance(number, Fraction):
         return round(number * FIXED_POINT_ONE)
     return round(math.ldexp(number, FRACTION_BITS))
@@ -271,7 +376,7 @@ def add_statistics(statistics: Iterable[Statistic]) -> Statistic:
     """Return the sum of one or more statistics. Raise `MetricInputError` if their shapes differ."""
     first = None
     sums: dict[int, int] = {}
-    dependent = False
+    patients: dict[Hashable, PatientSums] = {}
     terms: list[SampleTerms] = []
     all_have_terms = True
     for statistic in statistics:
@@ -283,9 +388,10 @@ def add_statistics(statistics: Iterable[Statistic]) -> Statistic:
             raise MetricInputError(
                 f"cannot add the statistics {first.shape} and {statistic.shape} (kind/classes)"
             )
-        for index, value in statistic.entries.items():
-            sums[index] = sums.get(index, 0) + value
-        dependent |= statistic.dependent
+        corrections = _merge_patients(patients, statistic)
+        for entries in (statistic.sent_entries, *corrections):
+            for index, value in entries.items():
+                sums[index] = sums.get(index, 0) + value
         all_have_terms &= bool(statistic.terms)
         terms += statistic.terms
     assert first is not None
@@ -293,8 +399,50 @@ def add_statistics(statistics: Iterable[Statistic]) -> Statistic:
     # A bootstrap needs the terms of all samples, so keep all or none.
     if not all_have_terms or sum(batch.indexes.size for batch in terms) > MAX_TERMS:
         terms = []
-    entries = {index: value for index, value in sums.items() if value}
-    return Statistic(first.kind, first.classes, entries, dependent, tuple(terms))
+    return replace(first.with_sent_entries(sums), terms=tuple(terms), patients=patients)
+
+
+def _merge_patients(patients: dict[Hashable, PatientSums], statistic: Statistic) -> list[Entries]:
+    """Add a statistic's patients to ``patients``.
+
+    Return what to add to the sent entries, so that a patient who is in both counts once.
+    """
+    returning = patients.keys() & statistic.patients.keys()
+    earlier_parts = {patient: patients[patient] for patient in returning}
+    patients.update(statistic.patients)
+    corrections = []
+    for patient, earlier in earlier_parts.items():
+        later = statistic.patients[patient]
+        patients[patient] = add_patient_sums([earlier, later])
+        # Take back what the two parts have added, and add the whole patient instead.
+        added = add_up(entries_of_patient(statistic, part) for part in (earlier, later))
+        corrections.append({index: -value for index, value in added.items()})
+        corrections.append(entries_of_patient(statistic, patients[patient]))
+    return corrections
+
+
+def add_patient_sums(parts: list[PatientSums]) -> PatientSums:
+    """Return the sums over all parts of one patient."""
+    return PatientSums(
+        negatives=sum(part.negatives for part in parts),
+        others=sum(part.others for part in parts),
+        entries=add_up(part.entries for part in parts),
+    )
+
+
+def entries_of_patient(statistic: Statistic, sums: PatientSums) -> Entries:
+    """Return what one patient adds to the sent entries of a statistic of this shape."""
+    of_patient = KINDS[statistic.kind].of_patient
+    entries = {} if of_patient is None else of_patient(sums.entries)
+    rows = sums.negatives + sums.others
+    row_counts = RowCounts(sums.negatives, sums.others, rows * sums.negatives, rows * sums.others)
+    return replace(statistic, entries=entries, dependent=False, row_counts=row_counts).sent_entries
+
+
+def has_named_classes(text: str) -> bool:
+    """Return whether a statistic in a message is reported by class. Only its kind is read."""
+    name, _, _ = text.partition("/")
+    return name in KINDS and KINDS[name].layout is not None
 
 
 def reveals_scores(text: str) -> bool:

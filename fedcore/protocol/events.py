@@ -23,7 +23,7 @@ from pydantic import (
 )
 
 from fedcore.protocol.caveats import Caveat, CaveatKind
-from fedcore.protocol.interval_types import Uncertainty  # noqa: TC001 - as above
+from fedcore.protocol.interval_types import ClassResult, Uncertainty  # noqa: TC001 - as above
 from fedcore.protocol.lineage import Lineage  # noqa: TC001 - as above
 from fedcore.protocol.progress_response import RoundOutlook, WorkerProgress
 from fedcore.protocol.reasons import (  # noqa: TC001 - as above
@@ -638,6 +638,8 @@ class VersionEvaluated(Event):
             "server",
             "details",
             "resolution",
+            "classes",
+            "inexact",
             "main_metric",
             "mode",
             "best_version",
@@ -692,6 +694,13 @@ class VersionEvaluated(Event):
     resolution: Mapping[str, float] | None = None
     """For each pooled AUC and average precision: an upper bound on its error, because the scores in
     one bin count as ties."""
+    classes: Mapping[str, list[ClassResult]] | None = None
+    """For each metric with named classes, such as the Dice score: the ``name``, ``patients``,
+    ``value`` and ``interval`` of each class, its ``infinite`` values, further ``columns``, and
+    whether it is ``partial``."""
+    inexact: list[str] | None = None
+    """Names of those of them that choose no best model, because their value leaves out infinite
+    ones, or has a resolution above 0.05."""
     main_metric: str | None = None
     """The metric that selects the best model."""
     mode: Literal["max", "min"] | None = None

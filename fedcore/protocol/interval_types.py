@@ -11,7 +11,14 @@ from typing import Literal, TypeAlias
 from pydantic import BaseModel, ConfigDict, FiniteFloat
 
 IntervalMethod: TypeAlias = Literal[
-    "DeLong", "Wilson", "Wald", "logit", "Student's t", "delta method", "paired bootstrap"
+    "DeLong",
+    "Wilson",
+    "Wald",
+    "logit",
+    "Student's t",
+    "delta method",
+    "paired bootstrap",
+    "by patient",
 ]
 
 
@@ -39,3 +46,22 @@ class NoInterval(StrEnum):
 
 
 Uncertainty: TypeAlias = ConfidenceInterval | NoInterval
+
+
+class ClassResult(BaseModel):
+    """The value of a pooled metric for one class, such as the Dice score of the liver."""
+
+    model_config = ConfigDict(frozen=True, defer_build=True)
+
+    name: str
+    patients: int
+    """The people who have the class. Rows count as people if the metric was told no patients."""
+    value: FiniteFloat | None
+    """None if no case has the class, or only with infinite values."""
+    interval: Uncertainty = NoInterval.ONLY_VALUE
+    infinite: int = 0
+    """Cases whose value is infinite, and which ``value`` leaves out."""
+    columns: dict[str, int | FiniteFloat] = {}
+    """Further numbers by their heading, such as ``cases``."""
+    partial: bool = False
+    """Whether cases may be missing, because a site's ``minCount`` applied to the class."""

@@ -35,7 +35,7 @@ from fedcore.protocol.work_terms import MAX_STEPS, WorkTerms
 if TYPE_CHECKING:
     import builtins
 
-PROTOCOL = "2"
+PROTOCOL = "3"
 """Raise it whenever a message changes its meaning, also in examples/ruby. The stored exchanges in
 tests/protocol/exchanges fail until then."""
 RPC_PATH = "/RPC2"
@@ -82,6 +82,8 @@ MAX_TRAIN_SECONDS = 366 * 86_400.0
 epochs cannot overflow."""
 MAX_METRICS = 32
 """Maximum number of metrics in one report."""
+MAX_SUM_NAME_CHARS = 8192
+"""Maximum length of the name of a masked metric, which includes the names of its classes."""
 MAX_ANSWER_BYTES = 2 * 2**20
 """Maximum size of a response to a worker. The largest is the welcome, with up to 256 Ki characters
 of parameters."""
@@ -447,7 +449,7 @@ class BaselineOrder(Message):
 
 _Count = Annotated[int, Field(ge=1, lt=2**53)]
 _Values = Annotated[dict[str, float], BeforeValidator(accept_empty_array)]
-_MetricName = Annotated[str, StringConstraints(max_length=1024)]
+_MetricName = Annotated[str, StringConstraints(max_length=MAX_SUM_NAME_CHARS)]
 
 
 class SumStep(StrEnum):

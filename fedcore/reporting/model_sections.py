@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from fedcore._util.text import count, first_names, metric_value
 from fedcore.protocol.run_files import BEST_MODEL, MODEL
 from fedcore.reporting.advice import describe_best_coverage
+from fedcore.reporting.class_tables import class_tables
 from fedcore.reporting.html_page import Headline, Section, Table, picture
 from fedcore.reporting.interval_formatting import describe_intervals, with_interval
 from fedcore.reporting.model_plots import ModelPlot, SiteGains
@@ -60,7 +61,7 @@ def model_sections(
         Section(
             "Model",
             headlines=_headlines(summary, history),
-            lead=_metric_tables(summary, history),
+            lead=[*_metric_tables(summary, history), *class_tables(summary)],
             pictures=model_pictures,
             code=_loading_code(summary, history),
         ),

@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count, first_names, printable
+from fedcore.metrics.pooling import POOR_RESOLUTION
 from fedcore.runs.caveat_sentences import describe_worker_caveats
 from fedcore.spec.main_metric import TEST_PREFIX
 
@@ -18,9 +19,6 @@ if TYPE_CHECKING:
 
     from fedcore.runs.summary import RunSummary
 
-_POOR_RESOLUTION = 0.05
-"""Above this, the result has a caveat. The actual error is usually a small part of the
-resolution."""
 _MIN_MISSED_ROUNDS = 2
 _MIN_MISSED_SHARE = 0.2
 """A worker that has missed at least this many of its rounds, and this share of them, is named."""
@@ -58,6 +56,7 @@ def list_caveats(
         *_of_kind(SITES, _about_sites(summary)),
         *_of_kind("missing_metrics", _about_missing_metrics(summary, omitted_metrics)),
         *_of_kind("inexact_metrics", _about_inexact_metrics(summary)),
+        *_of_kind("inexact_metrics", _about_classes(summary)),
         *_of_kind("target", _about_target(summary)),
         *_of_kind("incidents", _about_incidents(summary)),
     ]
@@ -203,7 +202,13 @@ def _about_missing_metrics(summary: RunSummary, omitted_metrics: Collection[str]
 
     ``omitted_metrics`` were computed, but are withheld from this summary.
     """
-    if summary.main_metric and summary.best is None:
+    if summary.rounds_inexact:
+        outcome = "there is no best model" if summary.best is None else "the best model ignores it"
+        yield (
+            f"{summary.main_metric} has wide bounds or leaves out infinite values in "
+            f"{_name_rounds(summary.rounds_inexact)}, so {outcome}"
+        )
+    elif summary.main_metric and summary.best is None:
         reported = sorted(summary.metrics or summary.initial_metrics or ["none"])
         yield (
             f"no evaluation had {summary.main_metric} (evaluation.metric), so there is no best "
@@ -251,7 +256,7 @@ def _about_inexact_metrics(summary: RunSummary) -> Iterator[str]:
     if not summary.metrics:
         return
     for name, error in summary.metrics_resolution.items():
-        if error > _POOR_RESOLUTION:
+        if error > POOR_RESOLUTION:
             yield (
                 f"{name} may be off by up to {error:.2f}, because many scores share a bin and "
                 "count as ties"
@@ -265,6 +270,28 @@ def _about_inexact_metrics(summary: RunSummary) -> Iterator[str]:
         yield (
             f"{first_names(names, _MAX_METRICS)} {verb} only {samples:,} of the {total:,} "
             "evaluated samples; at the other sites, the value is withheld or undefined"
+        )
+
+
+def _about_classes(summary: RunSummary) -> Iterator[str]:
+    """Warn of metrics by class that leave out cases."""
+    # Metrics that lack the same classes share a sentence.
+    by_partial_classes: dict[str, list[str]] = {}
+    for name, results in summary.metrics_by_class.items():
+        infinite = [f"{result.name}: {result.infinite}" for result in results if result.infinite]
+        if infinite:
+            yield (
+                f"{name} leaves out the cases where it is infinite, such as missed ones "
+                f"({first_names(infinite, _MAX_NAMES)})"
+            )
+        partial = [result.name for result in results if result.partial]
+        if partial:
+            by_partial_classes.setdefault(first_names(partial, _MAX_NAMES), []).append(name)
+    for classes, names in by_partial_classes.items():
+        verb = "is" if len(names) == 1 else "are"
+        yield (
+            f"{first_names(names, _MAX_METRICS)} {verb} partial: cases of {classes} may be "
+            "missing, because too few patients (minCount) have it, or none"
         )
 
 

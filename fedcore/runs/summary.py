@@ -12,7 +12,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from fedcore.protocol.caveats import Caveat  # noqa: TC001 - pydantic reads the annotations
 from fedcore.protocol.events import RunFinished, current_time
-from fedcore.protocol.interval_types import Uncertainty  # noqa: TC001 - pydantic reads the annotations
+from fedcore.protocol.interval_types import ClassResult, Uncertainty  # noqa: TC001 - pydantic reads the annotations
 from fedcore.protocol.privacy_delta import DEFAULT_DELTA
 from fedcore.protocol.reasons import (
     EXIT_CODE,
@@ -146,6 +146,8 @@ class RunSummary(_SummaryModel):
     metrics_failed: dict[str, list[int]] = {}
     """The rounds in which a metric was NaN or infinite at some worker."""
     rounds_not_compared: list[int] = []
+    rounds_inexact: list[int] = []
+    """The rounds whose main metric looks better than the best, but is too inexact to say so."""
     best_since_round: int | None = None
     """Set if earlier models may be better than the best, but were evaluated by other workers."""
     metrics_intervals: dict[str, Uncertainty] = {}
@@ -158,6 +160,7 @@ class RunSummary(_SummaryModel):
     metrics_partial: dict[str, tuple[int, int]] = {}
     """The samples that a metric covers, and all evaluated samples, where these differ."""
     metrics_resolution: dict[str, float] = {}
+    metrics_by_class: dict[str, list[ClassResult]] = {}
     metrics_clients: int | None = None
     client_metrics: dict[str, dict[str, float]] = {}
     """By metric: the unweighted ``mean`` of the simulated clients' values, and the ``worst``."""
@@ -288,6 +291,7 @@ def summarize(
         _add_client_metrics(summary, state, state.evaluated)
         _add_gaps_in_metrics(summary, state)
         _add_model_selection(summary, state, state.evaluated)
+        _add_inexact_rounds(summary, state)
         _add_target(summary, state, state.evaluated)
     _add_failed_evaluations(summary, state)
     _add_workers(summary, state)
@@ -371,6 +375,8 @@ def _add_metrics(summary: RunSummary, state: RunState, last: VersionEvaluated) -
         summary.metrics = dict(last.metrics) or None
         if last.intervals is not None:
             summary.metrics_intervals = dict(last.intervals)
+        if last.classes is not None:
+            summary.metrics_by_class = dict(last.classes)
         most_workers = max(event.workers for event in state.evaluations)
         if 0 < last.workers < most_workers:
             summary.metrics_workers = (last.workers, most_workers)
@@ -431,6 +437,21 @@ def _add_gaps_in_metrics(summary: RunSummary, state: RunState) -> None:
     not_compared = {event.version for event in state.evaluations if event.not_compared}
     if not_compared:
         summary.rounds_not_compared = sorted(not_compared)
+
+
+def _add_inexact_rounds(summary: RunSummary, state: RunState) -> None:
+    """Add the rounds that would have been the best, had their main metric been exact enough."""
+    metric = summary.main_metric or ""
+    sign = 1 if summary.mode == "max" else -1
+    best = None if summary.best is None else summary.best.metrics.get(metric)
+    rounds = set()
+    for event in state.evaluations:
+        if metric not in (event.inexact or ()) or metric not in event.metrics:
+            continue
+        if best is None or sign * (event.metrics[metric] - best) > 0:
+            rounds.add(event.version)
+    if rounds:
+        summary.rounds_inexact = sorted(rounds)
 
 
 def _add_model_selection(summary: RunSummary, state: RunState, last: VersionEvaluated) -> None:

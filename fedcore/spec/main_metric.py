@@ -20,11 +20,12 @@ _HIGHER_IS_BETTER = (
     "average_precision",
     "f1",
     "dice",
+    "map",
     "r2",
     "precision",
     "recall",
 )
-_LOWER_IS_BETTER = ("perplexity", "rmse", "loss", "brier_score", "calibration")
+_LOWER_IS_BETTER = ("perplexity", "rmse", "loss", "brier_score", "calibration", "hd95")
 _MODES: dict[str, Mode] = {
     **dict.fromkeys(_HIGHER_IS_BETTER, "max"),
     **dict.fromkeys(_LOWER_IS_BETTER, "min"),

@@ -247,7 +247,7 @@ def test_a_metric_is_a_mean_of_sites_unless_all_send_its_statistic():
         "",
         "median/0/",
         "f1/1/",
-        "f1/2/7:1",
+        "f1/2/11:1",
         "f1/2/-1:1",
         "f1/2/0:-1",
         f"f1/2/0:{2**41}",

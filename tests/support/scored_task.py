@@ -68,7 +68,7 @@ def statistics(index, batch_size, **options):
             )
             for name in ("rmse", "r2")
         },
-        "dice": added(metrics.dice, masks(index)),
+        "dice": added(metrics.dice, masks(index), labels={1: "lesion"}),
         "perplexity": added(metrics.perplexity, tokens(index)),
     }
 

@@ -96,7 +96,7 @@ class ModelSelection(Feature):
     aborted, so the final model is the one that caused the stop. A restarted coordinator decides
     again from the checkpoint of that model and its evaluation in the event log.
 
-    A model whose main metric has failed is no improvement.
+    A model whose main metric has failed is no improvement. An inexact value counts as missing.
 
     Only values from the same workers are compared, since a missing site may be the hard one. A
     value that lacks a worker is ignored. The comparison starts again if a worker is added, or gone
@@ -117,6 +117,8 @@ class ModelSelection(Feature):
             self._choose_metric([*event.metrics, *failed_metrics])
 
         value = event.metrics.get(selection.metric or "")
+        if selection.metric in (event.inexact or ()):
+            value = None
         coverage = self._coverage(event)
         is_new = event.version > selection.last_version
         lacks_data = selection.coverage is not None and not coverage.includes(selection.coverage)
@@ -278,6 +280,12 @@ class ModelSelection(Feature):
         """Fail a job with a target or patience if no evaluation had a value of the main metric."""
         if not self._awaits_metric:
             return None
+        last = self.state.evaluation
+        if last is not None and self.selection.metric in (last.inexact or ()):
+            return self._fail_without_metric(
+                "no value was exact enough to compare: it has wide bounds, or leaves out "
+                "infinite values"
+            )
         reported = first_names(sorted(self.state.metrics) or ["none"], _MAX_NAMES)
         return self._fail_without_metric(
             f"no evaluation had a finite value for it; the last metrics were: {reported}"

@@ -15,7 +15,7 @@ import hashlib
 from typing import TYPE_CHECKING
 
 from fedcore.metrics.registry import KINDS, MEANS
-from fedcore.metrics.statistic import Statistic, reveals_scores
+from fedcore.metrics.statistic import TRAILING_ENTRIES, Statistic, reveals_scores
 from fedcore.protocol.cohort import SumContext
 from fedcore.protocol.sums import add_entries, wrap
 
@@ -98,8 +98,7 @@ def hide_statistic(
     Each mask is the SHAKE-256 of a key.
     """
     entry_bytes = KINDS[statistic.kind].entry_bytes
-    # `sent_entries` may have one more entry at the end, which marks dependent observations.
-    length = entry_bytes * (statistic.size + 1)
+    length = entry_bytes * (statistic.size + TRAILING_ENTRIES)
 
     # 1. Form the sum of entry * 256**offset. Writing the magnitudes into two byte strings is much
     # faster than adding long integers one by one.
@@ -149,11 +148,8 @@ def unmask_statistic(summed: str, elements: Iterable[str]) -> Statistic | None:
         kind, classes, _ = summed.removeprefix(STATISTIC).split("/", 2)
         empty = Statistic.from_text(f"{kind}/{classes}/")
         terms = [base64.b64decode(element, validate=True) for element in elements]
-        entry_count = empty.size + 1  # an extra last entry marks dependent observations
-        entries = add_entries(terms, entry_count, KINDS[kind].entry_bytes)
+        entries = add_entries(terms, empty.size + TRAILING_ENTRIES, KINDS[kind].entry_bytes)
     except ValueError:
         return None
-    is_dependent = bool(entries.pop())
-    nonzero_entries = {index: entry for index, entry in enumerate(entries) if entry}
-    statistic = Statistic(kind, empty.classes, nonzero_entries, is_dependent)
+    statistic = empty.with_sent_entries(dict(enumerate(entries)))
     return statistic if statistic.is_valid else None

@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from fedcore.reporting.views.explanations import CommandMaker
     from fedcore.runs.summary import RunSummary
 
+_MAX_CLASSES = 6
 _FEW = 4
 _SEVERAL = 8
 """Lengths at which lists of names, warnings and tables are cut off."""
@@ -74,6 +75,7 @@ def final_lines(
         lines += _sums(summary)
         lines += _clients(summary)
         lines += _intervals(summary)
+        lines += _classes(summary)
         lines += _files(summary, page)
     else:
         lines += _best_model(summary)
@@ -321,6 +323,18 @@ def _intervals(summary: RunSummary) -> list[str]:
         if text:
             parts.append(f"{printable(name)} {text}")
     return [f"  95% CI  {' · '.join(parts[:_FEW])}"] if parts else []
+
+
+def _classes(summary: RunSummary) -> list[str]:
+    """Return a line for each of the first metrics that are reported by class."""
+    lines = []
+    for name in main_first(summary.metrics_by_class, summary.main_metric)[:_FEW]:
+        parts = []
+        for result in summary.metrics_by_class[name]:
+            value = "n/a" if result.value is None else metric_value(result.value)
+            parts.append(f"{printable(result.name)} {value}")
+        lines.append(f"  Classes {printable(name)}: {first_names(parts, _MAX_CLASSES)}")
+    return lines
 
 
 def _worker_warnings(logs: Path) -> list[str]:

@@ -18,6 +18,7 @@ from fedcore.aggregation.tensors.request import RequestFile, model_file
 from fedcore.client.activity import Activity
 from fedcore.client.errors import EmptyClientError, WorkerExitError
 from fedcore.client.task_runner import TaskRunner
+from fedcore.metrics.classes import withhold_rare_classes
 from fedcore.metrics.gain_interval import keeping_samples, paired_difference
 from fedcore.metrics.pooling import ClientMetrics, combine
 from fedcore.protocol.messages import (
@@ -107,9 +108,21 @@ class BaselineTrainer:
                 reports = self._evaluate(_as_evaluation(order), final)
         except WorkerExitError as error:
             return FederatedScores({}, error.status.message[:MAX_REASON_CHARS])
-        return FederatedScores(
-            {index: ClientMetrics.of_evaluation(report) for index, report in reports.items()}
-        )
+        return FederatedScores({index: self._read(report) for index, report in reports.items()})
+
+    @property
+    def _min_people(self) -> int:
+        """A site's ``minCount``. Scores are never masked, so it applies to their classes."""
+        return 1 if self._options.dataset is None else self._options.dataset.min_count
+
+    def _read(self, report: UpdateReport) -> ClientMetrics:
+        return ClientMetrics.of_evaluation(report).without_rare_classes(self._min_people)
+
+    def _released(self, statistics: Mapping[str, Statistic]) -> dict[str, Statistic]:
+        return {
+            name: withhold_rare_classes(statistic, self._min_people)
+            for name, statistic in statistics.items()
+        }
 
     def compare(
         self,
@@ -300,7 +313,7 @@ class BaselineTrainer:
                 # This also puts the client's statistics, with a term for each sample, into
                 # `statistics`.
                 report = runner.evaluate(evaluation_order, model.copy())
-            evaluation = ClientMetrics.of_evaluation(report)
+            evaluation = self._read(report)
             evaluations.append(evaluation)
             if not evaluation.samples:
                 continue
@@ -308,7 +321,8 @@ class BaselineTrainer:
             # On its own data, a client's model is compared with the global one, sample by sample.
             if index == trained_on:
                 federated = self._final_statistics.get(index, {})
-                score = _with_differences(score, federated, statistics.get(index, {}))
+                alone = statistics.get(index, {})
+                score = _with_differences(score, self._released(federated), self._released(alone))
             scores.append(score)
 
         is_simulation = self._welcome.client_sums is not None

@@ -207,9 +207,10 @@ class BatchMetrics:
 
     def _resolve(self, metric: Any) -> _Function:
         """Return a function of a batch's output and target, for a metric's name or function."""
-        # A built-in function takes the target first, so treat it like its name.
-        if any(metric is getattr(metrics, name) for name in _BUILT_IN):
-            metric = metric.__name__
+        # A built-in function takes the target first, so treat it like its name, also with options.
+        function, options = _split_options(metric)
+        if _is_built_in(function):
+            metric = function.__name__
         if callable(metric):
             return metric  # type: ignore[no-any-return]
         if metric not in _BUILT_IN:
@@ -217,9 +218,17 @@ class BatchMetrics:
                 f"metrics has the unknown name {metric!r}; the built-in metrics are "
                 f"{', '.join(_BUILT_IN)}"
             )
-        return partial(self._compute_built_in, metric)
+        if metric == "dice" and not options:
+            raise TaskSetupError(
+                "dice must be told what the masks are; pass metrics={'dice': functools.partial("
+                "fedcore.metrics.dice, labels={1: 'liver'})} for label maps, or channels=['tumor', "
+                "'core'] in place of labels for a channel per class"
+            )
+        return partial(self._compute_built_in, metric, options)
 
-    def _compute_built_in(self, name: str, output: Any, target: Any) -> Statistic:
+    def _compute_built_in(
+        self, name: str, options: Mapping[str, Any], output: Any, target: Any
+    ) -> Statistic:
         """Return the statistic of the function ``name`` of `fedcore.metrics` for one batch."""
         scores, labels, from_logits = self._unpack(output, target)
         # Perplexity needs one score vector for each label, with the classes on the last axis.
@@ -233,7 +242,8 @@ class BatchMetrics:
                 scores = scores.movedim(1, -1)
 
         function: Callable[..., Statistic] = getattr(metrics, name)
-        options = {"from_logits": from_logits} if name in _METRICS_OF_SCORES else {}
+        if name in _METRICS_OF_SCORES:
+            options = {"from_logits": from_logits, **options}
         try:
             return function(labels, scores, **options)
         except metrics.MetricInputError as error:
@@ -293,6 +303,17 @@ def _kind_of(loss: _Function) -> Any:
     return loss
 
 
+def _is_built_in(function: Any) -> bool:
+    return any(function is getattr(metrics, name) for name in _BUILT_IN)
+
+
+def _split_options(metric: Any) -> tuple[Any, Mapping[str, Any]]:
+    """Return the function behind a partial one, and its keywords; any other metric has none."""
+    if isinstance(metric, partial) and not metric.args:
+        return metric.func, metric.keywords
+    return metric, {}
+
+
 def _ignored_label(loss: _Function) -> Any:
     """Return the ``ignore_index`` of a partial function or of a loss module."""
     keywords = getattr(loss, "keywords", {})
@@ -308,7 +329,12 @@ def _is_torchmetric(value: Any) -> bool:
 def _is_single_function(option: Any) -> bool:
     # Objects and collections of torchmetrics are callable, too.
     is_collection = isinstance(option, nn.ModuleDict | Mapping)
-    return callable(option) and not is_collection and not _is_torchmetric(option)
+    return callable(option) and not is_collection and not _is_one_metric(option)
+
+
+def _is_one_metric(option: Any) -> bool:
+    function, _ = _split_options(option)
+    return isinstance(option, str) or _is_torchmetric(option) or _is_built_in(function)
 
 
 def _name_metrics(option: Any) -> dict[str, Any]:
@@ -317,13 +343,21 @@ def _name_metrics(option: Any) -> dict[str, Any]:
         return {}
     if isinstance(option, nn.ModuleDict | Mapping):  # including a torchmetrics.MetricCollection
         return {name: option[name] for name in option}
-    if isinstance(option, str) or _is_torchmetric(option):
+    if _is_one_metric(option):
         option = [option]
     named = {}
     for metric in option:
-        name = metric if isinstance(metric, str) else type(metric).__name__
-        named[name] = metric
+        named[_default_name(metric)] = metric
     return named
+
+
+def _default_name(metric: Any) -> str:
+    if isinstance(metric, str):
+        return metric
+    function, _ = _split_options(metric)
+    if _is_built_in(function):
+        return str(function.__name__)
+    return type(metric).__name__
 
 
 # Values
@@ -338,7 +372,8 @@ def _record_value(name: str, result: Any) -> float | None:
             return None
         return math.inf if MODES[name] == "min" else -math.inf
     if isinstance(result, Statistic):
-        return result.value() if result.kind in MEANS else None
+        # For one record, a mean by class is the mean over that record's classes.
+        return result.value() if result.kind in (*MEANS, "by_class", "dice") else None
     return None if result is None else float(result)
 
 

@@ -131,7 +131,8 @@ class TorchTask:
         Clip each batch's gradient to this L2 norm.
     metrics : list of str, mapping, torchmetrics object, callable, or None
         What to evaluate besides the loss. Names such as ``["roc_auc", "f1"]`` select the pooled
-        metrics of `fedcore.metrics`. A mapping gives each metric a name; its values are such names,
+        metrics of `fedcore.metrics`, and ``partial(metrics.dice, labels=...)`` gives one options.
+        A mapping gives each metric a name; its values are such names,
         torchmetrics objects, or functions that return the `fedcore.metrics.Statistic` of a batch. A
         single callable takes ``(output, target)`` and returns a mapping of names to values, which
         replaces the loss. It is called once, with the outputs and targets of all batches

@@ -73,6 +73,8 @@ _SHARED = (
     "metrics_partial",
     "metrics_workers",
     "metrics_resolution",
+    "metrics_by_class",
+    "rounds_inexact",
     "sites",
     "validation_sites",
 )
@@ -193,7 +195,7 @@ class _SharedEvents:
         """Return the changes that remove a single site's metrics, and any ranking by them."""
         names = event.single_site or []
         self.omitted.update(names)
-        fields = ("metrics", "intervals", "details", "resolution", "metric_samples")
+        fields = ("metrics", "intervals", "details", "resolution", "classes", "metric_samples")
         changes = _without(event, names, *fields)
         if event.version in unranked or event.best_version in unranked:
             changes |= dict.fromkeys(("main_metric", "mode", "best_version", "reached_target"))

@@ -35,7 +35,7 @@ from fedcore.client.exit_status import (
     rollback_approval,
 )
 from fedcore.client.lifecycle import Contribution
-from fedcore.metrics.pooling import without_histograms
+from fedcore.metrics.pooling import ClientMetrics, without_histograms
 from fedcore.privacy.secure_aggregation.metrics import TOTAL
 from fedcore.protocol.causes import is_permanently_declined
 from fedcore.protocol.messages import OrderKind, UpdateReport
@@ -659,6 +659,8 @@ class PolicyGate(Gate):
             if report.metrics or report.statistics:
                 why = f"there are fewer than {needed} validation samples (minCount)"
                 log_event("metrics_withheld", why=why)
+        else:
+            changes |= self._apply_class_threshold(report, needed)
 
         # 3. The comparison with a baseline.
         changes["scores"] = tuple(
@@ -667,6 +669,15 @@ class PolicyGate(Gate):
             if score.samples >= needed
         )
         return report.model_copy(update=changes)
+
+    def _apply_class_threshold(self, report: UpdateReport, needed: int) -> dict[str, Any]:
+        """Return the changes that keep a class of fewer people from leaving the site unmasked."""
+        evaluation = ClientMetrics.of_evaluation(report)
+        if self._protection.hides_metrics:
+            released = evaluation.with_pooled_threshold(needed)
+        else:
+            released = evaluation.without_rare_classes(needed)
+        return {"metrics": released.metrics, "statistics": released.statistics}
 
     def _check_failures(self) -> None:
         """Stop the worker after `MAX_FAILURES` failures that no person has looked at."""

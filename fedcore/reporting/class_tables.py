@@ -1,0 +1,54 @@
+"""The tables of the metrics that are reported by class, such as the Dice score of each organ."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from fedcore._util.text import metric_value
+from fedcore.reporting.html_page import Table
+from fedcore.reporting.interval_formatting import describe_intervals, with_interval
+from fedcore.spec.main_metric import main_first
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from fedcore.protocol.interval_types import ClassResult
+    from fedcore.runs.summary import RunSummary
+
+
+def class_tables(summary: RunSummary) -> list[Table]:
+    """Return a table for each such metric of the final model, with a row for each class."""
+    names = main_first(summary.metrics_by_class, summary.main_metric)
+    return [_table(name, summary.metrics_by_class[name]) for name in names]
+
+
+def _table(metric: str, results: Sequence[ClassResult]) -> Table:
+    rows = [_cells(metric, result) for result in results]
+    # Some columns exist only for some classes.
+    headings = list(dict.fromkeys(heading for row in rows for heading in row))
+    cells = [[row.get(heading, "") for heading in headings] for row in rows]
+    return Table(f"{metric} by class", headings, cells, " ".join(_notes(metric, results)))
+
+
+def _cells(metric: str, result: ClassResult) -> dict[str, str]:
+    """Return the cells of one class by heading."""
+    cells = {
+        "class": f"{result.name} (partial)" if result.partial else result.name,
+        metric: "n/a" if result.value is None else with_interval(result.value, result.interval),
+        "patients": f"{result.patients:,}",
+    }
+    for heading, number in result.columns.items():
+        cells[heading] = f"{number:,}" if isinstance(number, int) else metric_value(number)
+    if result.infinite:
+        cells["infinite"] = f"{result.infinite:,}"
+    return cells
+
+
+def _notes(metric: str, results: Sequence[ClassResult]) -> Iterator[str]:
+    yield f"The final model's {metric} is the mean over the classes that have a value."
+    if any(result.infinite for result in results):
+        yield "A class's value leaves out its infinite cases."
+    if any(result.partial for result in results):
+        yield "Partial: too few patients (minCount) have the class, or none, at a site or in all."
+    with_value = [result for result in results if result.value is not None]
+    yield describe_intervals((result.name, result.interval) for result in with_value)
