@@ -38,6 +38,7 @@ nav:
           - Federate a training script: guides/scripts.md
           - Share a scaler and class weights: guides/preprocessing.md
           - Recipes for other training loops: guides/recipes.md
+          - Segmentation and detection: guides/imaging.md
           - Fine-tune a language model with LoRA: guides/lora.md
           - Train a large model: guides/large-models.md
           - Export a script's model: guides/export.md

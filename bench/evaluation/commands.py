@@ -44,3 +44,17 @@ def intervals(
     from bench.evaluation.intervals import measure_intervals
 
     report(measure_intervals(patients or [200, 2000], studies))
+
+
+@app.command()
+def patient_intervals(
+    patients: Annotated[
+        list[int] | None,
+        typer.Option(min=10, help="Size of a study. Repeatable.", show_default="10 to 200"),
+    ] = None,
+    studies: Annotated[int, typer.Option(min=1, help="Number of studies of each size.")] = 1000,
+) -> None:
+    """Measure the same for patients with several rows, and for missed lesions."""
+    from bench.evaluation.patient_intervals import measure_patient_intervals
+
+    report(measure_patient_intervals(patients or [10, 20, 30, 60, 100, 200], studies))

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from fedcore.engine.sample_counts import max_eval_samples
 from fedcore.engine.single_site_metrics import find_single_site_metrics
 from fedcore.engine.state import Stage
-from fedcore.metrics.pooling import ClientMetrics, combine, find_partial
+from fedcore.metrics.pooling import ClientMetrics, combine, find_mismatched, find_partial
 from fedcore.protocol.events import VersionEvaluated
 from fedcore.spec.indexes import format_indexes
 from fedcore.spec.main_metric import TEST_PREFIX
@@ -100,6 +100,9 @@ def summarize_evaluation(
         find_partial(validations.values(), pooled_validation.values, pooled_validation.pooled),
         find_partial(tests.values(), pooled_test.values, pooled_test.pooled),
     )
+    mismatched = names.merge_names(
+        find_mismatched(validations.values()), find_mismatched(tests.values())
+    )
     noisy = []
     if state.has_noisy_metrics:
         noisy = names.merge_names(pooled_validation.values, test=())
@@ -134,6 +137,7 @@ def summarize_evaluation(
         metric_samples=metric_samples or None,
         single_site=single_site or None,
         failed=names.merge_names(validation.failed, test.failed) or None,
+        mismatched=mismatched or None,
         noisy=noisy or None,
         pooled=names.merge_names(pooled_validation.pooled, pooled_test.pooled) or None,
         details=names.merge(pooled_validation.details, pooled_test.details) or None,

@@ -203,7 +203,7 @@ def _class_interval(block: Entries) -> Uncertainty:
         if is_score and patients >= interval_formulas.MIN_SAMPLES:
             return interval_formulas.score_by_patient(moments)
         if not is_score and patients >= _MIN_PATIENTS_UNBOUNDED:
-            return interval_formulas.skewed_by_patient(moments)
+            return interval_formulas.unbounded_by_patient(moments)
     except (ArithmeticError, ValueError):
         pass
     return NoInterval.TOO_FEW

@@ -6,6 +6,7 @@ Each raises `ArithmeticError` or `ValueError` where it does not apply.
 from __future__ import annotations
 
 import math
+from fractions import Fraction
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -14,7 +15,6 @@ from fedcore.protocol.interval_types import ConfidenceInterval
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from fractions import Fraction
 
     from numpy.typing import NDArray
 
@@ -26,6 +26,8 @@ MIN_PER_CLASS = 5
 """The same for the positives, and for the negatives."""
 _ROUNDING = 1e-30
 """A variance below this fraction of the squared mean is nothing but rounding errors."""
+_FAR_DEVIATIONS = 4
+"""How many standard deviations from the mean an unusual patient is assumed to be."""
 _Z = 1.959963984540054
 """The 97.5% quantile of the standard normal distribution."""
 
@@ -116,7 +118,7 @@ class PatientMoments(NamedTuple):
     products: Fraction
     squared_totals: Fraction
 
-    def with_patient(self, value: int) -> PatientMoments:
+    def with_patient(self, value: Fraction | int) -> PatientMoments:
         """Return the sums with one more patient of typical size, whose cases have this value."""
         count = self.squared_counts / self.counts
         total = count * value
@@ -124,10 +126,10 @@ class PatientMoments(NamedTuple):
         return PatientMoments(*(old + new for old, new in zip(self, added, strict=True)))
 
 
-def _student_by_patient(moments: PatientMoments) -> ConfidenceInterval:
-    """Return the t interval of the mean over cases, with the variance of a ratio of sums.
+def _estimate_by_patient(moments: PatientMoments) -> tuple[Fraction, Fraction, Fraction]:
+    """Return the mean over cases, its variance, and the effective number of patients.
 
-    See Cochran, Sampling Techniques, 1977, section 9A.1.
+    The variance is that of a ratio of sums; see Cochran, Sampling Techniques, 1977, section 9A.1.
     """
     mean = moments.totals / moments.counts
     # The sum over patients of (total - mean * count)².
@@ -137,6 +139,11 @@ def _student_by_patient(moments: PatientMoments) -> ConfidenceInterval:
     # Patients with unequal numbers of cases are worth fewer equal ones.
     patients = moments.counts**2 / moments.squared_counts
     variance = residual_squares / moments.counts**2 * patients / (patients - 1)
+    return mean, variance, patients
+
+
+def _student_by_patient(moments: PatientMoments) -> ConfidenceInterval:
+    mean, variance, patients = _estimate_by_patient(moments)
     if variance <= _ROUNDING * mean**2:  # all values are the same
         return ConfidenceInterval(low=float(mean), high=float(mean), method="Student's t")
     return student(float(mean), math.sqrt(variance), float(patients))
@@ -154,17 +161,16 @@ def score_by_patient(moments: PatientMoments) -> ConfidenceInterval:
     return ConfidenceInterval(low=max(low, 0), high=min(high, 1), method="by patient")
 
 
-def skewed_by_patient(moments: PatientMoments) -> ConfidenceInterval:
-    """Return an interval for the mean of unbounded values, such as distances.
+def unbounded_by_patient(moments: PatientMoments) -> ConfidenceInterval:
+    """Return an interval for the mean of values without an upper bound, such as distances.
 
-    Those have a long upper tail, so the upper limit is that of the mean's logarithm.
+    Those have a long tail, which a small sample understates. So the upper limit assumes one more
+    patient far above the mean, and the lower limit one at 0, or far below a negative mean.
     """
-    symmetric = _student_by_patient(moments)
-    if symmetric.low == symmetric.high:
+    mean, variance, patients = _estimate_by_patient(moments)
+    if variance <= _ROUNDING * mean**2:
         raise ArithmeticError("no variation")
-    high = symmetric.high
-    # A mean that cannot be told from 0 has no useful logarithm.
-    if symmetric.low > 0:
-        mean = float(moments.totals / moments.counts)
-        high = mean * math.exp((high - mean) / mean)
-    return ConfidenceInterval(low=symmetric.low, high=high, method="by patient")
+    far = Fraction(_FAR_DEVIATIONS * math.sqrt(variance * patients))
+    low = _student_by_patient(moments.with_patient(0 if mean > 0 else mean - far)).low
+    high = _student_by_patient(moments.with_patient(mean + far)).high
+    return ConfidenceInterval(low=low, high=high, method="by patient")

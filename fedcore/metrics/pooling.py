@@ -320,6 +320,16 @@ def find_partial(
     return partial
 
 
+def find_mismatched(parts: Iterable[ClientMetrics]) -> list[str]:
+    """Return the metrics whose statistics cannot be added, as their classes or kinds differ."""
+    shapes = defaultdict(set)
+    for part in parts:
+        for name, text in (part.statistics or {}).items():
+            shape, _, _ = text.rpartition("/")
+            shapes[name].add(shape)
+    return sorted(name for name, own in shapes.items() if len(own) > 1)
+
+
 def find_problem(report: ReportContent) -> str:
     """Return why the metrics of a report cannot be accepted, or an empty string."""
     evaluation_names = {*report.metrics, *report.statistics, *report.failed_metrics}

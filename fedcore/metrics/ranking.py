@@ -294,6 +294,11 @@ def _roc_auc_interval(entries: Entries, classes: int) -> Uncertainty:
     if classes > 2:
         return NoInterval.MACRO_AVERAGE
     [histogram] = _read_histograms(entries, classes)
+    # Many rows may be worth only a few patients, too few to estimate a variance. It is at most that
+    # of a proportion among them (Birnbaum and Klose, Annals of Mathematical Statistics 28, 1957).
+    rarer_label = _support(entries, classes)
+    if rarer_label < interval_formulas.MIN_PER_CLASS:
+        return interval_formulas.wilson(_roc_area(histogram) * rarer_label, rarer_label)
     return interval_formulas.delong(histogram.negatives, histogram.positives)
 
 

@@ -184,10 +184,10 @@ class Statistic:
             return kind.interval
         if self.dependent:
             return NoInterval.DEPENDENT
+        if self._has_less_support(MIN_PER_CLASS):
+            return NoInterval.TOO_FEW
         # A kind that keeps sums by patient allows for their rows itself.
         entries = self.entries if kind.of_patient else self._as_independent_rows()
-        if kind.support is not None and kind.support(entries, self.classes) < MIN_PER_CLASS:
-            return NoInterval.TOO_FEW
         try:
             return kind.interval(entries, self.classes)
         except (ArithmeticError, ValueError):

@@ -640,6 +640,7 @@ class VersionEvaluated(Event):
             "resolution",
             "classes",
             "inexact",
+            "mismatched",
             "main_metric",
             "mode",
             "best_version",
@@ -684,6 +685,8 @@ class VersionEvaluated(Event):
     """Names of the metrics that have no value, because they were NaN or infinite at some worker."""
     pooled: list[str] | None = None
     """Names of the metrics that were computed once from the statistics of all samples."""
+    mismatched: list[str] | None = None
+    """Names of the metrics that could not be, because the workers' classes differ."""
     noisy: list[str] | None = None
     """Names of the metrics that have the noise of differential privacy."""
     server: list[str] | None = None

@@ -274,7 +274,12 @@ def _about_inexact_metrics(summary: RunSummary) -> Iterator[str]:
 
 
 def _about_classes(summary: RunSummary) -> Iterator[str]:
-    """Warn of metrics by class that leave out cases."""
+    """Warn of metrics by class that leave out cases, or whose classes differ between workers."""
+    if summary.metrics_mismatched:
+        yield (
+            f"{first_names(summary.metrics_mismatched, _MAX_METRICS)} could not be pooled, because "
+            "the workers' classes differ; give all of them the same classes, in the same order"
+        )
     # Metrics that lack the same classes share a sentence.
     by_partial_classes: dict[str, list[str]] = {}
     for name, results in summary.metrics_by_class.items():

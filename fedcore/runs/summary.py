@@ -160,6 +160,7 @@ class RunSummary(_SummaryModel):
     metrics_partial: dict[str, tuple[int, int]] = {}
     """The samples that a metric covers, and all evaluated samples, where these differ."""
     metrics_resolution: dict[str, float] = {}
+    metrics_mismatched: list[str] = []
     metrics_by_class: dict[str, list[ClassResult]] = {}
     metrics_clients: int | None = None
     client_metrics: dict[str, dict[str, float]] = {}
@@ -385,6 +386,8 @@ def _add_metrics(summary: RunSummary, state: RunState, last: VersionEvaluated) -
             name: (samples, _evaluated_samples(state, last, name))
             for name, samples in last.metric_samples.items()
         }
+    if last.mismatched:
+        summary.metrics_mismatched = list(last.mismatched)
     if last.resolution:
         summary.metrics_resolution = dict(last.resolution)
 

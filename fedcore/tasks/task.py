@@ -357,8 +357,8 @@ class Evaluated:
     statistics : dict of str to Statistic
         The statistics among the given metrics.
     independent : bool, default True
-        Pass False if several samples belong to one person. The metrics then get no confidence
-        intervals, which would be too narrow.
+        Pass False if several samples belong to one person. Metrics that were not given
+        ``patients`` then get no confidence intervals, which would be too narrow.
 
     Examples
     --------

@@ -73,6 +73,7 @@ _SHARED = (
     "metrics_partial",
     "metrics_workers",
     "metrics_resolution",
+    "metrics_mismatched",
     "metrics_by_class",
     "rounds_inexact",
     "sites",

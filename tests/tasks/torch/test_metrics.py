@@ -188,3 +188,24 @@ def test_a_prediction_of_nan_is_never_right(scores, labels, loss):
     )
     private = make(None, (scores, labels), loss, kind=PrivateTorchTask).evaluate_records({})
     assert (list(private["accuracy"]), private["loss"][1]) == ([1, -np.inf], np.inf)
+
+
+def test_dice_must_be_told_what_the_masks_are():
+    masks = torch.zeros(12, 2, 20, 20)
+    masks[:, 0, 2:14, 2:14] = masks[:, 1, 7:9, 7:9] = 1
+    # The model finds the whole tumor, and never its core.
+    data = torch.where(masks * torch.tensor([1, 0])[:, None, None] > 0, 5.0, -5.0), masks
+    for untold in (["dice"], {"overlap": metrics.dice}):
+        with pytest.raises(TaskSetupError, match="channels="):
+            make(untold, data)
+    dice = partial(metrics.dice, channels=["whole", "core"])
+    for told in (dice, [dice], {"dice": dice}):
+        assert make(told, data).evaluate({}).metrics["dice"] == 0.5
+
+
+def test_dice_of_label_maps_follows_the_ignored_label_of_the_loss():
+    labels = torch.tensor([[[1, 1], [2, 255]]] * 5)
+    logits = functional.one_hot(torch.tensor([[[1, 0], [2, 2]]] * 5)).movedim(-1, 1).float()
+    dice = partial(metrics.dice, labels={1: "liver", 2: "tumor"})
+    task = make(dice, (logits, labels), nn.CrossEntropyLoss(ignore_index=255), batch_size=2)
+    assert task.evaluate({}).metrics["dice"] == pytest.approx((2 / 3 + 1) / 2)
