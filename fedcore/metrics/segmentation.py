@@ -126,14 +126,19 @@ def _read_names(
             raise MetricInputError("channels must be a list with the name of each channel")
         return [name for name in channels if name is not None]
     if channels is None and labels is not None:
-        has_numbers = all(isinstance(label, int | np.integer) and label >= 0 for label in labels)
-        if not isinstance(labels, Mapping) or not has_numbers:
+        if not _is_map_of_labels(labels):
             raise MetricInputError('labels must map whole numbers to names, as in {1: "liver"}')
         return list(labels.values())
     raise MetricInputError(
         'dice needs either labels={1: "liver", ...} for label maps, or channels=["tumor", ...] '
         "for masks with a channel for each class"
     )
+
+
+def _is_map_of_labels(labels: object) -> bool:
+    if not isinstance(labels, Mapping):
+        return False
+    return all(isinstance(label, int | np.integer) and label >= 0 for label in labels)
 
 
 def _count_labels(

@@ -410,7 +410,7 @@ def _merge_patients(patients: dict[Hashable, PatientSums], statistic: Statistic)
     returning = patients.keys() & statistic.patients.keys()
     earlier_parts = {patient: patients[patient] for patient in returning}
     patients.update(statistic.patients)
-    corrections = []
+    corrections: list[Entries] = []
     for patient, earlier in earlier_parts.items():
         later = statistic.patients[patient]
         patients[patient] = add_patient_sums([earlier, later])
