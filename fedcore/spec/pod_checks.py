@@ -132,7 +132,7 @@ def _check_commands(spec: Spec) -> Iterator[PodProblem]:
     places = [("workers", spec.workers.template, "worker")]
     if spec.strategy is not None:
         places.append(("coordinator", spec.coordinator.template, "strategy"))
-    if spec.project.for_sites or spec.task.initial_weights is not None:
+    if spec.project.for_sites or spec.task.start_path is not None:
         places.append(("coordinator", spec.coordinator.template, "coordinator"))
     for section, template, name in places:
         if "command" in find_container(template or {}, name):

@@ -105,7 +105,7 @@ def _with_problems(status: Status, blockers: list[JobProblem], past: list[JobPro
     reason, message = _main_reason(status, blockers)
     # `kubectl get` shows only this word, so let it say what the image needs.
     if reason == EndReason.NON_RETRYABLE_EXIT:
-        reason = next((one.reason for one in past if one.reason in IMAGE_REASONS), reason)
+        reason = _find_image_reason(past) or reason
     problems = (*blockers, *_merge(past))
     return status.model_copy(
         update={
@@ -114,6 +114,14 @@ def _with_problems(status: Status, blockers: list[JobProblem], past: list[JobPro
             "problems": problems[:MAX_PROBLEMS],
         }
     )
+
+
+def _find_image_reason(problems: list[JobProblem]) -> str | None:
+    """Return what a team's image lacks, if that is among the problems."""
+    for problem in problems:
+        if problem.reason in IMAGE_REASONS:
+            return problem.reason
+    return None
 
 
 def _main_reason(status: Status, blockers: list[JobProblem]) -> tuple[str, str]:

@@ -34,7 +34,7 @@ from fedcore_operator.resources.team_image import (
     runtime_resources,
     worker_overrides,
 )
-from fedcore_operator.resources.template_merge import strategic_merge
+from fedcore_operator.resources.template_merge import find_pull_secrets, strategic_merge
 from fedcore_operator.resources.volume_claims import claim_source
 from fedcore_operator.resources.worker_data import add_data, data_path, distinct_workers
 from fedcore_operator.resources.worker_state import mounted_state_claim, state_claim, state_folder
@@ -179,9 +179,7 @@ def _strategy_sidecar(job: Job, settings: OperatorSettings, images: Images) -> M
     ]
     spec = {"initContainers": [sidecar], "containers": [coordinator], "volumes": volumes}
     # The sidecar has the workers' image, so it needs their pull secrets.
-    match strategic_merge(workers.template, job.spec.workers.template or {}):
-        case {"spec": {"imagePullSecrets": list(secrets)}}:
-            spec["imagePullSecrets"] = secrets
+    spec |= find_pull_secrets(workers.template, job.spec.workers.template)
     return {
         "metadata": {"annotations": {"eks.amazonaws.com/skip-containers": _STRATEGY}},
         "spec": spec,

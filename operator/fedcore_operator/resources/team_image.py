@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from fedcore.spec.pod_checks import RUNTIME_DIR, find_container
 from fedcore_operator.api.names import Role
 from fedcore_operator.api.profiles import DEFAULT, profile_of
-from fedcore_operator.resources.template_merge import strategic_merge
+from fedcore_operator.resources.template_merge import find_pull_secrets, strategic_merge
 
 if TYPE_CHECKING:
     from fedcore_operator.api.job import Job
@@ -67,9 +67,7 @@ def add_runtime(
     }
     spec = {group: [changes], "volumes": [{"name": RUNTIME, "emptyDir": {}}]}
     # The copier has the coordinator's image, so it needs its pull secrets.
-    match strategic_merge(coordinator.template, job.spec.coordinator.template or {}):
-        case {"spec": {"imagePullSecrets": list(secrets)}}:
-            spec["imagePullSecrets"] = secrets
+    spec |= find_pull_secrets(coordinator.template, job.spec.coordinator.template)
 
     pod = strategic_merge(pod, {"spec": spec})
     # It comes first, because the container may be a sidecar in the same list.

@@ -27,6 +27,14 @@ _MERGED_ENTRIES = {"containers", "initContainers"}
 variable or mount can have one source."""
 
 
+def find_pull_secrets(default: Mapping[str, Any], user: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Return the field ``imagePullSecrets`` of two merged pod templates, if they have it."""
+    match strategic_merge(default, user or {}):
+        case {"spec": {"imagePullSecrets": list(secrets)}}:
+            return {"imagePullSecrets": secrets}
+    return {}
+
+
 def strategic_merge(default: Mapping[str, Any], user: Mapping[str, Any]) -> dict[str, Any]:
     """Return the default with the user's values merged over it, as `kubectl apply` does.
 

@@ -95,6 +95,16 @@ def test_a_command_cannot_drop_the_project(changes):
     assert "without the project's files" in problem.message
 
 
+@pytest.mark.parametrize("source", ["s3://models/start.safetensors", "job:weekly-*"])
+def test_a_coordinator_that_needs_no_file_of_the_project_may_have_a_command(source):
+    container = {"name": "coordinator", "command": ["sh"]}
+    changes = {
+        "coordinator.template": {"spec": {"containers": [container]}},
+        "task.initialWeights": source,
+    }
+    assert find_pod_problems(make_job({**changes, **PROJECT}).spec) == []
+
+
 def test_nor_can_the_command_of_a_profile():
     settings = make_settings({"workers": {"template": template(command=["sh"])}})
     assert forbidden_fields(make_job(), settings) == []
