@@ -14,6 +14,7 @@ from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.registry import KINDS
 from fedcore.metrics.statistic import (
     MAX_ENTRIES,
+    MIN_SITE_SUPPORT,
     Statistic,
     add_statistics,
     has_named_classes,
@@ -140,7 +141,7 @@ class ClientMetrics(NamedTuple):
             texts[name] = released.to_text()
             # The client's own value has all classes, too.
             metrics.pop(name, None)
-            value = released.value()
+            value = released.value(MIN_SITE_SUPPORT)
             if value is not None:
                 metrics[name] = value
         return self._replace(metrics=metrics, statistics=texts)
