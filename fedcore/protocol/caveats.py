@@ -25,7 +25,7 @@ class CaveatKind(StrEnum):
     """What a worker has noticed. On the wire and in files, a kind is its name in lower case."""
 
     SAVED_LOCAL = auto()
-    """The script has saved a local model, and never a global one."""
+    """The script has left a local model in a file that looks like the job's result."""
     RELOADED_LOCAL = auto()
     """After its loop, the script has gone back to a local model."""
     RELOADED_EARLIER = auto()

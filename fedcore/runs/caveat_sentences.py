@@ -15,8 +15,9 @@ if TYPE_CHECKING:
 _MAX_NAMES = 5
 SENTENCES = {
     CaveatKind.SAVED_LOCAL: (
-        "the script of {workers} saved only a local model; save after training, or inside your own "
-        "loop, call fedcore.sync(model) before saving"
+        "the script of {workers} left a local model in a file{values}; save after training, or "
+        "inside your own loop, call fedcore.sync(model) before saving, and save only if its result "
+        "has is_global"
     ),
     CaveatKind.RELOADED_LOCAL: (
         "the script of {workers} reloaded a local model; do not reload weights after the loop, and "

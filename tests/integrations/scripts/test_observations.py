@@ -67,11 +67,12 @@ class Interpolating(MasterWeights):
             parameter.lerp_(state["master"], share)
 
 site, steps, others, agree = int(sys.argv[1]), 3, [], None
+options = {{}}
 model = nn.Linear(2, 1, bias=False)
 nn.init.constant_(model.weight, 0.3)
 optimizer = SGD(model.parameters(), 0.5)
 {before}
-for epoch in fedcore.epochs(3, model, optimizer, *others, samples=1, agree=agree):
+for epoch in fedcore.epochs(3, model, optimizer, *others, samples=1, agree=agree, **options):
 {start}
     for _ in range(steps):
         optimizer.zero_grad()
@@ -92,6 +93,15 @@ ema = copy.deepcopy(model).requires_grad_(False)
 AVERAGE = "ema.weight.data.lerp_(model.weight.data, 0.5)"
 OVERWRITE = "ema.load_state_dict(model.state_dict())"
 FITTED = "model.mean = nn.Buffer(torch.tensor(10.0 * site))"
+LEFT_LOCAL = "left a local model"
+SAVE_BEST = "torch.save(model.state_dict(), f'best-{site}.pt')"
+SAVE_IN_EVALUATE = f"""
+def evaluate():
+    if model.weight.sum() < 1.5:  # the first two global models
+        {SAVE}
+    return {{"samples": 1}}
+options["evaluate"] = evaluate
+"""
 REPLACED = "had buffers replaced by the global model"
 LOADER = """
 data = torch.utils.data.TensorDataset(torch.zeros(1))
@@ -206,18 +216,59 @@ def test_clearing_the_state_is_the_remedy(tmp_path, optimizer, step):
 @pytest.mark.parametrize(
     ("parts", "warning"),
     [
-        case("torch.save", "saved only a local model", end=SAVE, slow=False),
+        case("torch.save", LEFT_LOCAL, end=SAVE, slow=False),
         case(
             "pickle",
-            "saved only a local model",
+            LEFT_LOCAL,
             end="with open(f'{site}.pkl', 'wb') as file: pickle.dump(model, file)",
         ),
         case(
             "safetensors",
-            "saved only a local model",
+            LEFT_LOCAL,
             before="from safetensors.torch import save_file",
             end="save_file(model.state_dict(), f'{site}.safetensors')",
         ),
+        case(
+            "a local model over the global one that evaluate has saved",
+            f"{LEFT_LOCAL} in a file (0.pt, 1.pt)",
+            before=SAVE_IN_EVALUATE,
+            end=f"if epoch == 2: {SAVE}",
+            slow=False,
+        ),
+        case(
+            "the same in each epoch, beside a final model",
+            LEFT_LOCAL,
+            before=SAVE_IN_EVALUATE,
+            end=SAVE,
+            after=SAVE_GLOBAL,
+        ),
+        case(
+            "a local best model beside a final one",
+            f"{LEFT_LOCAL} in a file (best-0.pt, best-1.pt)",
+            end=f"if epoch == 1: {SAVE_BEST}",
+            after=SAVE_GLOBAL,
+        ),
+        case(
+            "a local copy that is saved after the loop",
+            LEFT_LOCAL,
+            end=KEEP_FIRST,
+            after="torch.save(best, f'{site}.pt')",
+        ),
+        case(
+            "a global model that is deleted",
+            LEFT_LOCAL,
+            before="import os",
+            end=f"{SAVE}; fedcore.sync(model); {SAVE_GLOBAL}",
+            after="[os.remove(name) for name in os.listdir() if name.startswith('final')]",
+        ),
+        case("a global model over a local one", end=SAVE_BEST, after=SAVE_BEST),
+        case(
+            "the best of the global models", end=f"fedcore.sync(model)\nif not epoch: {SAVE_BEST}"
+        ),
+        case(
+            "a deleted local model", before="import os", end=SAVE, after="os.remove(f'{site}.pt')"
+        ),
+        case("the only worker's best model", end=f"if not epoch: {SAVE_BEST}", replicas=1),
         case(
             "the best file",
             "reloaded a local model",

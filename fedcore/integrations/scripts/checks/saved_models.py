@@ -17,13 +17,15 @@ from fedcore._util.files.project import is_tool_folder
 from fedcore.protocol.caveats import CaveatKind, CaveatList
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 _MAX_FOLDERS = 200
 _MAX_ENTRIES = 200
 """These limit the time spent in a project that contains its data."""
 _CHUNK_BYTES = 1 << 20
 MARKER_VALUES = 8
+_MAX_OLD_MARKERS = 100
+"""Files that are written after the loop are searched for so many of the latest local models."""
 
 
 def choose_marker_tensor(sizes: Mapping[str, int]) -> str | None:
@@ -49,11 +51,13 @@ class SavedModels:
         self._roots = [Path.cwd(), *(path.absolute() for path in outside)]
         self._stamps = dict(self._list_files())
         self._global_marker = read_marker()
-        self._local_markers: set[bytes] = set()
+        self._local_markers: list[bytes] = []
         self._all_global_markers: set[bytes] = set()
-        self._has_saved_local = False
-        self._has_saved_global = False
         self._has_trained = False
+        # What each file holds now. A file without a known model is in neither set.
+        self._local_files: set[Path] = set()
+        self._global_files: set[Path] = set()
+        self._once_global_files: set[Path] = set()
 
     def after_load(self) -> None:
         """Note the global model."""
@@ -61,44 +65,65 @@ class SavedModels:
         self._all_global_markers.add(self._global_marker)
         # With one worker or identical sites, the local model has become the global one.
         if self._global_marker in self._local_markers:
-            self._has_saved_global |= self._has_saved_local
+            self._global_files |= self._local_files
+            self._local_files.clear()
             self._local_markers.clear()
 
     def scan(self) -> None:
         """Search the files that have changed since the last call for the model's weights."""
         marker = self._read_marker()
-        is_local = marker != self._global_marker
-        if is_local:
-            self._local_markers.add(marker)
+        if marker == self._global_marker:
+            self._judge_changed_files(local_markers=[])
+            return
+        self._local_markers.append(marker)
+        self._judge_changed_files(local_markers=[marker])
+        self._has_trained = True
+
+    def _judge_changed_files(self, local_markers: Sequence[bytes]) -> None:
+        """Note whether each changed file holds the global model, one of these, or neither."""
         for path, stamp in self._list_files():
             if self._stamps.get(path) == stamp:
                 continue
             self._stamps[path] = stamp
+            self._local_files.discard(path)
+            self._global_files.discard(path)
             # The initial model, which a script may save before it trains, is no result.
             if self._has_trained and contains_marker(path, self._global_marker):
-                self._has_saved_global = True
-            elif is_local and contains_marker(path, marker):
-                self._has_saved_local = True
-        self._has_trained |= is_local
+                self._global_files.add(path)
+                self._once_global_files.add(path)
+            elif _contains_any(path, local_markers):
+                self._local_files.add(path)
 
     def caveats(self) -> CaveatList:
-        """Return a caveat if the ended script has reloaded an old model, or saved only local ones.
+        """Return a caveat if the ended script has reloaded an old model, or left a local one.
 
         A model is recognized by its marker: the bytes of a few of its weights.
         """
         marker = self._read_marker()
-        # Read these two before the scan, which counts any model but the latest global one as local.
-        has_reloaded = marker in self._local_markers
-        has_saved_local = self._has_saved_local
-        self.scan()
+        # The script may have kept its best local model in memory, and saved it only now.
+        self._judge_changed_files(self._local_markers[-_MAX_OLD_MARKERS:])
+        misleading_files = self._find_misleading_files()
         caveats = CaveatList()
         if marker != self._global_marker and marker in self._all_global_markers:
             caveats.add(CaveatKind.RELOADED_EARLIER)
-        elif has_reloaded:
+        elif marker in self._local_markers:
             caveats.add(CaveatKind.RELOADED_LOCAL)
-        elif has_saved_local and not self._has_saved_global:
-            caveats.add(CaveatKind.SAVED_LOCAL)
+        elif misleading_files:
+            caveats.add(CaveatKind.SAVED_LOCAL, *sorted({path.name for path in misleading_files}))
         return caveats
+
+    def _find_misleading_files(self) -> list[Path]:
+        """Return the files with a local model that someone would take for the job's result."""
+        local_files = [path for path in self._local_files if path.exists()]
+        if not any(path.exists() for path in self._global_files):
+            return local_files
+        # Beside a global model, the checkpoints of single epochs are harmless. But people prefer a
+        # file called "best", and trust one to which the script also saves global models.
+        return [
+            path
+            for path in local_files
+            if "best" in path.name.lower() or path in self._once_global_files
+        ]
 
     def _list_files(self) -> Iterator[tuple[Path, tuple[int, int]]]:
         """Yield the path and the stamp of each file, those near the top first."""
@@ -131,13 +156,19 @@ def file_stamp(path: Path) -> tuple[int, int]:
 
 def contains_marker(path: Path, marker: bytes) -> bool:
     """Return whether a file has a marker. Zeros are in any file, so they do not count."""
-    if not any(marker):
+    return _contains_any(path, [marker])
+
+
+def _contains_any(path: Path, markers: Iterable[bytes]) -> bool:
+    wanted = {marker for marker in markers if any(marker)}
+    if not wanted:
         return False
+    overlap = max(map(len, wanted))
     # The file is not mapped, because another worker may truncate it meanwhile.
     with suppress(OSError), path.open("rb") as file:
         window = b""
         while chunk := file.read(_CHUNK_BYTES):
-            window = window[-len(marker) :] + chunk
-            if marker in window:
+            window = window[-overlap:] + chunk
+            if any(marker in window for marker in wanted):
                 return True
     return False

@@ -65,7 +65,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from fedcore.integrations.scripts.opacus import History
-    from fedcore.tasks.task import Weights
+    from fedcore.tasks.task import Evaluated, Weights
     from fedcore.tasks.torch.sharing import Share
 
     _LoopState = tuple[dict[str, Any], tuple[int | None, bool], Weights]
@@ -521,8 +521,7 @@ class Loop:
                 case ScriptCommand.COLLECT:
                     reply = self.collect()
                 case ScriptCommand.EVALUATE:
-                    assert self.evaluate is not None
-                    reply = run_evaluation(self.evaluate, self.model)
+                    reply = self._evaluate()
                 case ScriptCommand.TRAIN:
                     self.begin_round(argument)
                     self.stage = LoopStage.BEFORE_BATCHES
@@ -534,6 +533,13 @@ class Loop:
                     self.stage = LoopStage.FINISHED
         if self.is_over:
             self.model.release()
+
+    def _evaluate(self) -> Evaluated:
+        """Carry out EVALUATE, on the global model that has been loaded."""
+        assert self.evaluate is not None
+        evaluated = run_evaluation(self.evaluate, self.model)
+        self._saved_models.scan()  # a validation may save the model
+        return evaluated
 
     def _describe(self) -> Description:
         """Return what the worker has to know about the script before the first round."""
