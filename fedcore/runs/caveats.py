@@ -54,6 +54,7 @@ def list_caveats(
         *_of_kind("claimed_epsilon", _about_claimed_epsilons(summary)),
         *_of_kind("inherited_sums", _about_inherited_sums(summary)),
         *_of_kind(SITES, _about_sites(summary)),
+        *_of_kind("undefined_metrics", _about_undefined_metrics(summary)),
         *_of_kind("missing_metrics", _about_missing_metrics(summary, omitted_metrics)),
         *_of_kind("inexact_metrics", _about_inexact_metrics(summary)),
         *_of_kind("inexact_metrics", _about_classes(summary)),
@@ -195,6 +196,20 @@ def _about_sites(summary: RunSummary) -> Iterator[str]:
         yield f"the results have not reached {sites} yet"
     for site, note in summary.site_notes.items():
         yield describe_note(site, note)
+
+
+def _about_undefined_metrics(summary: RunSummary) -> Iterator[str]:
+    # Metrics that concern the same workers share a sentence.
+    by_workers: dict[tuple[str, ...], list[str]] = {}
+    for name, workers in summary.metrics_undefined.items():
+        by_workers.setdefault(tuple(workers), []).append(name)
+    for workers, names in by_workers.items():
+        yield printable(
+            f"{first_names(names, _MAX_METRICS)} stayed at 0 or -1 at "
+            f"{first_names(list(workers), _MAX_NAMES)}; such a value is probably undefined, as on "
+            "data with no positives, and distorts the mean of the sites; return a pooled metric of "
+            "fedcore.metrics from evaluate, which fedcore.federate takes too"
+        )
 
 
 def _about_missing_metrics(summary: RunSummary, omitted_metrics: Collection[str]) -> Iterator[str]:

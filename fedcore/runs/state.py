@@ -35,6 +35,7 @@ from fedcore.protocol.events import (
     RunContinued,
     RunFinished,
     RunStarted,
+    SiteEvaluated,
     SiteReady,
     SiteReported,
     SpecChanged,
@@ -54,6 +55,8 @@ from fedcore.protocol.reasons import (
 from fedcore.protocol.run_files import worker_name
 from fedcore.runs.client_results import ClientResults
 from fedcore.runs.participation import Participation
+from fedcore.runs.undefined_metrics import UndefinedMetrics
+from fedcore.spec.main_metric import TEST_PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -179,6 +182,7 @@ class RunState:
     uncompressed: set[Uncompressed] = field(default_factory=set)
     outweighed: set[str] = field(default_factory=set)
     client_results: ClientResults = field(default_factory=ClientResults)
+    undefined_metrics: UndefinedMetrics = field(default_factory=UndefinedMetrics)
     participation: Participation = field(default_factory=Participation)
     balancing_saves_s: float = 0.0
     full_work: dict[str, FullWork] = field(default_factory=dict)
@@ -297,6 +301,7 @@ class RunState:
         self.last = event
         self.participation.feed(event)
         self.client_results.feed(event)
+        self._feed_own_metrics(event)
         match event:
             case RoundOpened():
                 self._open_round(event)
@@ -319,6 +324,17 @@ class RunState:
                 self._feed_participants(event)
                 self._feed_sites(event)
                 self._feed_flaws(event)
+
+    def _feed_own_metrics(self, event: Event) -> None:
+        """Handle the events with one worker's own evaluation of a global model."""
+        match event:
+            case UpdateReceived(result=Result.ACCEPTED):
+                worker = self.display_name(event.worker)
+                self.undefined_metrics.add(worker, event.base_version, event.metrics)
+            case SiteEvaluated(model="federated", site=str(site)):
+                prefix = TEST_PREFIX if event.evaluator else ""
+                metrics = {prefix + name: value for name, value in event.metrics.items()}
+                self.undefined_metrics.add(site, event.version, metrics)
 
     def _feed_lifecycle(self, event: Event) -> None:
         """Handle the events that start, change or end the run. Others are ignored."""

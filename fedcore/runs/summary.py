@@ -145,6 +145,8 @@ class RunSummary(_SummaryModel):
     metrics_not_reported: list[str] = []
     metrics_failed: dict[str, list[int]] = {}
     """The rounds in which a metric was NaN or infinite at some worker."""
+    metrics_undefined: dict[str, list[str]] = {}
+    """The workers at which a plain number has stayed at 0 or -1, and is probably undefined."""
     rounds_not_compared: list[int] = []
     rounds_inexact: list[int] = []
     """The rounds whose main metric looks better than the best, but is too inexact to say so."""
@@ -437,6 +439,8 @@ def _add_gaps_in_metrics(summary: RunSummary, state: RunState) -> None:
             failed.setdefault(name, set()).add(event.version)
     if failed:
         summary.metrics_failed = {name: sorted(failed[name]) for name in sorted(failed)}
+    if state.evaluated and (undefined := state.undefined_metrics.find(state.evaluated)):
+        summary.metrics_undefined = undefined
     not_compared = {event.version for event in state.evaluations if event.not_compared}
     if not_compared:
         summary.rounds_not_compared = sorted(not_compared)

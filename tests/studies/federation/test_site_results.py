@@ -16,6 +16,7 @@ from fedcore.spec import Spec
 from fedcore_studies.federation.offers import MAX_RESULTS_BYTES
 from fedcore_studies.federation.site_results import pack_results
 from support.events import make_event
+from tests.runs import test_undefined_metrics
 
 PRIVATE = ("0.432", "0.123", "for the organizer", "out of memory", "secret-parameter", "last words")
 
@@ -180,3 +181,12 @@ def test_the_sites_learn_which_validation_site_is_not_in_the_result(
         tmp_path, [first.model_copy(update={"workers": 2, "evaluators": 2}), *events, tested, end]
     )
     assert "The results do not include clinic, which" in packed(tmp_path)[REPORT]
+
+
+def test_sites_do_not_learn_at_which_worker_a_metric_is_undefined(tmp_path, monkeypatch):
+    monkeypatch.setattr("fedcore_studies.federation.site_results.find_spec", lambda _: False)
+    assert test_undefined_metrics.run(tmp_path, "auc", [0.9, 0.9, 0]).metrics_undefined
+    text = "".join(packed(tmp_path / "run").values())
+    assert "auc" in text
+    assert "metrics_undefined" not in text
+    assert "stayed at" not in text
