@@ -50,7 +50,7 @@ class LoggedMetrics:
 def run_evaluation(evaluate: Callable[..., Any], model: ScriptModel) -> Evaluated:
     """Call a script's ``evaluate``, and return its result with plain numbers."""
     with model.evaluating():
-        if _needs_argument(evaluate):
+        if needs_argument(evaluate):
             result = evaluate(model.value)
         elif model.loads_in_place:
             result = evaluate()
@@ -60,7 +60,7 @@ def run_evaluation(evaluate: Callable[..., Any], model: ScriptModel) -> Evaluate
     return _read_evaluation(result)
 
 
-def _needs_argument(function: Callable[..., Any]) -> bool:
+def needs_argument(function: Callable[..., Any]) -> bool:
     """Return whether a function cannot be called without arguments."""
     try:
         inspect.signature(function).bind()

@@ -6,12 +6,14 @@ framework.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from fedcore.integrations.scripts.script_side.link import current_job
 from fedcore.integrations.scripts.trainers.training import refuse
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from fedcore.tasks.torch.sharing import Share
 
 _T = TypeVar("_T")
@@ -24,7 +26,12 @@ _TRAINER_CLASSES = {
 
 
 def federate(
-    trainer: _T, *, samples: int | None = None, share: Share | None = None, agree: object = None
+    trainer: _T,
+    *,
+    samples: int | None = None,
+    evaluate: Callable[..., Any] | None = None,
+    share: Share | None = None,
+    agree: object = None,
 ) -> _T:
     """Let a trainer's next ``train()`` or ``fit()`` take part in the job that runs this script.
 
@@ -43,6 +50,11 @@ def federate(
     samples : int, optional
         This worker's weight in the mean, such as its number of tokens. By default, the length of
         its training data, or for a stream, the rows of a round.
+    evaluate : callable () or (model) -> dict, optional
+        Evaluates the global model in place of the trainer's validation, as in `fedcore.epochs`. It
+        returns the number of validation samples as ``"samples"``, and the metrics, which may be
+        statistics of `fedcore.metrics`. Its argument is the model that the trainer trains. It may
+        call ``predict`` of a Keras model or of Hugging Face's trainer, but not run Lightning's.
     share : "all", "trainable", patterns, or callable (name, tensor) -> bool, optional
         Which tensors of a PyTorch model are sent; see `fedcore.epochs`. Of a Keras model, all
         weights are sent.
@@ -57,16 +69,18 @@ def federate(
     Raises
     ------
     TypeError
-        ``trainer`` is none of these.
+        ``trainer`` is none of these, or ``evaluate`` is not callable.
     TaskSetupError
         Raised here, or by ``train()`` or ``fit()``, for an option that cannot take effect in a job,
         such as early stopping.
     """
     package = _find_package(trainer)
+    if evaluate is not None and not callable(evaluate):
+        raise TypeError(f"evaluate must be a function, not {type(evaluate).__name__}")
     job = current_job()
     if job is None:
         return trainer
-    options = {"samples": samples, "share": share, "agree": agree}
+    options = {"samples": samples, "evaluate": evaluate, "share": share, "agree": agree}
     # Each module imports its framework.
     if package == "transformers":
         from fedcore.integrations.scripts.trainers import transformers

@@ -10,6 +10,7 @@ import math
 import sys
 from collections import Counter
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -21,6 +22,7 @@ from keras.src.trainers.data_adapters import array_slicing, get_data_adapter
 from xxhash import xxh3_128_hexdigest
 
 from fedcore.integrations.scripts.script_side.loaders import is_loader, loader_samples
+from fedcore.integrations.scripts.script_side.metrics import needs_argument
 from fedcore.integrations.scripts.script_side.settings import InitialSettings
 from fedcore.integrations.scripts.trainers.keras_data import JobAdapter
 from fedcore.integrations.scripts.trainers.training import (
@@ -48,6 +50,10 @@ _CALLBACK_STATE = ("best", "wait", "cooldown_counter")
 def federate(model: Any, options: dict[str, Any]) -> None:
     """Make ``model.fit()`` take part in the job. ``options`` are passed to `Training`."""
     fit = model.fit
+    # The loop knows only the model's weights, and would pass these as the argument.
+    evaluate = options["evaluate"]
+    if evaluate is not None and needs_argument(evaluate):
+        options = options | {"evaluate": partial(evaluate, model)}
 
     def federated_fit(*args: Any, **kwargs: Any) -> Any:
         call = inspect.signature(fit).bind(*args, **kwargs)

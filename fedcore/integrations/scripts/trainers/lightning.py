@@ -42,6 +42,7 @@ from fedcore.integrations.scripts.trainers.training import (
 )
 from fedcore.protocol.caveats import CaveatKind
 from fedcore.tasks import Evaluated
+from fedcore.tasks.errors import TaskRefusedError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -71,7 +72,24 @@ def federate(trainer: Any, package: str, options: dict[str, Any]) -> None:
     check_processes(trainer.world_size, "Lightning's devices must be the same number")
     _write_to_worker_folder(trainer)
     callbacks = import_module(f"{package}.callbacks")
+    if options["evaluate"] is not None:
+        guarded = _refusing_other_runs(trainer)(options["evaluate"])
+        options = options | {"evaluate": guarded}
     fit_loop.run = _LightningEpochs(trainer, callbacks, options).run
+
+
+@contextmanager
+def _refusing_other_runs(trainer: Any) -> Iterator[None]:
+    """Refuse the trainer's other entry points, which would tear down the running ``fit``."""
+
+    def refuse_run(*_args: Any, **_kwargs: Any) -> None:
+        raise TaskRefusedError(
+            "evaluate cannot call the trainer's validate, test or predict, because its fit is "
+            "still running; loop over the validation data, and call the model on each batch"
+        )
+
+    with patch.multiple(trainer, validate=refuse_run, test=refuse_run, predict=refuse_run):
+        yield
 
 
 def _check_strategy(strategy: Any) -> None:

@@ -159,7 +159,7 @@ class Training(Loop):
     steps_per_epoch : int or None
         None for a stream.
     options : mapping
-        The arguments of `fedcore.federate`. Its ``samples`` overrides that among the ``defaults``.
+        The arguments of `fedcore.federate`. Those that are not None override the ``defaults``.
     **defaults
         Further arguments of `Loop`.
 
