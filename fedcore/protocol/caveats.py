@@ -39,7 +39,7 @@ class CaveatKind(StrEnum):
     REPLACED_BUFFERS = auto()
     """The first global model has changed buffers that training leaves alone, such as a scaler."""
     KNOWN_FAULT = auto()
-    """See `fedcore.integrations.known_faults`."""
+    """See `fedcore.tasks.known_faults`."""
     HALF_PRECISION = auto()
     """Trained parameters are stored in float16 or bfloat16, which rounds small steps away."""
     FROZEN_BASE = auto()

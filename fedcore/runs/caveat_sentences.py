@@ -46,8 +46,8 @@ SENTENCES = {
         "fedcore.sum_across_sites"
     ),
     CaveatKind.KNOWN_FAULT: (
-        "the script of {workers} used a setting that its library gets wrong; see the worker's log, "
-        "and docs/reference/known-faults.md"
+        "the code of {workers} used a setting or a metric that its library gets wrong; see the "
+        "worker's log, and docs/reference/known-faults.md"
     ),
     CaveatKind.HALF_PRECISION: (
         "the script of {workers} trains parameters in half precision; that rounds small steps "

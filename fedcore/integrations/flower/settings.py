@@ -50,7 +50,7 @@ class ServerSettings:
     node_initializes: bool = False
     """Whether a node may have to provide the initial arrays."""
     known_faults: Sequence[str] = ()
-    """Warnings from `fedcore.integrations.known_faults`."""
+    """Warnings from `fedcore.tasks.known_faults`."""
 
     @property
     def is_stock(self) -> bool:

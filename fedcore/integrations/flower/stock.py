@@ -14,7 +14,7 @@ from flwr.serverapp.strategy import FedAvg
 from flwr.serverapp.strategy.strategy_utils import aggregate_metricrecords
 
 from fedcore.integrations.flower.settings import NodeSampling, ServerSettings
-from fedcore.integrations.known_faults import warn_of_faults
+from fedcore.tasks.known_faults import warn_of_faults
 
 _MINIMUMS = ("min_available_nodes", "min_available_clients")
 _FRACTION_AND_MINIMUM = {

@@ -233,6 +233,6 @@ class Description:
     batch_size: int
     """A lower bound on the rows of a step, over all processes."""
     known_faults: list[str]
-    """Warnings from `fedcore.integrations.known_faults`."""
+    """Warnings from `fedcore.tasks.known_faults`."""
     personal: list[str]
     """The tensors that are trained, but never sent."""

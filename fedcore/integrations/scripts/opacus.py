@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore._util.files.checksums import dump_checked, load_checked
 from fedcore._util.files.sync import write_atomically
-from fedcore.integrations.known_faults import warn_of_faults
 from fedcore.protocol.privacy_delta import DEFAULT_DELTA
 from fedcore.tasks.errors import TaskRefusedError
+from fedcore.tasks.known_faults import warn_of_faults
 from fedcore.tasks.seeds import unpredictable_generator
 
 if TYPE_CHECKING:

@@ -510,7 +510,10 @@ class TorchTask:
             module.eval()
             batches = self._batches(self._eval_data.get(), batch_indices, seed=0)
             outputs = (BatchOutput(size, *self._forward(module, batch)) for size, batch in batches)
-            return Evaluated(samples, self._metrics.compute(outputs))
+            evaluated = Evaluated(samples, self._metrics.compute(outputs))
+        if self._checks is not None:
+            self._checks.check_metrics()
+        return evaluated
 
     def _get_module(self) -> nn.Module:
         """Return this worker's module, which is created when it is first needed."""

@@ -457,6 +457,31 @@ def test_adaptive_clipping_is_warned_of_as_long_as_it_moves_the_wrong_way(write_
     assert bound < 0.1  # although each update has the norm 1
 
 
+@pytest.mark.filterwarnings("default")
+@pytest.mark.parametrize("q", [0.0, 5.0])
+def test_the_older_qfedavg_is_warned_of_as_long_as_it_weights_all_clients_equally(q):
+    from flwr.common import Code, FitRes, Status, ndarrays_to_parameters, parameters_to_ndarrays
+    from flwr.server.strategy import QFedAvg as OlderQFedAvg
+    from flwr.serverapp.strategy import QFedAvg
+
+    from fedcore.integrations.flower.stock import describe_strategy
+
+    strategy = OlderQFedAvg(q_param=q, evaluate_fn=lambda *_: (2.0, {}))
+    strategy.pre_weights = [np.zeros(2)]
+    # Each client moves a weight of its own by 1. Their losses differ.
+    replies = [
+        FitRes(Status(Code.OK, ""), ndarrays_to_parameters([update]), 10, {"train_loss": loss})
+        for update, loss in zip(np.eye(2), (0.1, 9.0), strict=True)
+    ]
+    parameters, _ = strategy.aggregate_fit(1, [(None, reply) for reply in replies], [])
+    [[first, second]] = parameters_to_ndarrays(parameters)
+    assert first == second > 0
+
+    [warning] = describe_strategy(strategy, 1, None).known_faults
+    assert "weights all clients equally" in warning
+    assert not describe_strategy(QFedAvg(client_learning_rate=0.1), 1, None).known_faults
+
+
 def test_a_strategy_that_needs_each_reply_can_be_simulated(write_app, run_app):
     app = write_app(CLIENT, server("FedAdam()"))
     np.testing.assert_equal(run_app(app, "--simulate").weights, run_app(app).weights)

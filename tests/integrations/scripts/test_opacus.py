@@ -9,13 +9,13 @@ import numpy as np
 import pytest
 
 from fedcore.client.lifecycle import Client
-from fedcore.integrations.known_faults import warn_of_faults
 from fedcore.integrations.scripts.opacus import PrivacySpent, StepLedger
 from fedcore.integrations.scripts.worker_side.task import load_script
 from fedcore.runs.caveats import describe_caveats
 from fedcore.runs.summary import RunSummary
 from fedcore.tasks import Context, Work
 from fedcore.tasks.errors import TaskRefusedError
+from fedcore.tasks.known_faults import warn_of_faults
 from support.caveats import workers_by_kind
 from tests.reference.jobs import Faults, Scenario
 from tests.reference.scripts.threads import run_script, script_threads

@@ -1,4 +1,4 @@
-"""Settings of other libraries that give a wrong model without an error.
+"""Settings and metrics of other libraries that give a wrong result without an error.
 
 A test shows each fault with the newest version named here, and fails once a release has fixed it.
 docs/reference/known-faults.md lists them for users.
@@ -6,6 +6,8 @@ docs/reference/known-faults.md lists them for users.
 
 from __future__ import annotations
 
+import gc
+import sys
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
@@ -30,7 +32,7 @@ class KnownFault(NamedTuple):
 
 def _has_class(value: object, package: str, ending: str) -> bool:
     return any(
-        base.__module__.startswith(f"{package}.") and base.__name__.endswith(ending)
+        str(base.__module__).startswith(f"{package}.") and base.__name__.endswith(ending)
         for base in type(value).__mro__
     )
 
@@ -43,6 +45,13 @@ KNOWN_FAULTS = (
         "moves the bound of adaptive clipping away from the norm of the updates, so that "
         "training stalls or drowns in noise",
         "use fixed clipping",
+    ),
+    KnownFault(
+        "Flower",
+        "1.42",
+        lambda strategy: _has_class(strategy, "flwr.server", "QFedAvg"),
+        "weights all clients equally in the QFedAvg of flwr.server.strategy, whatever q is",
+        "use the QFedAvg of flwr.serverapp.strategy",
     ),
     KnownFault(
         "Opacus",
@@ -65,6 +74,20 @@ KNOWN_FAULTS = (
         "counts a token that is repeated in an EmbeddingBag only once",
         "use nn.Embedding, and take the sum or mean yourself",
     ),
+    KnownFault(
+        "torchmetrics",
+        "1.9",
+        lambda metric: _has_class(metric, "torchmetrics", "HausdorffDistance"),
+        "computes a wrong HausdorffDistance for images that are wider than high",
+        "use MONAI's compute_hausdorff_distance, and pool it with fedcore.metrics.by_class",
+    ),
+    KnownFault(
+        "torchmetrics",
+        "1.9",
+        lambda metric: _has_class(metric, "torchmetrics", "GeneralizedDiceScore"),
+        "computes a GeneralizedDiceScore that depends on the order of the images in a batch",
+        "use fedcore.metrics.dice",
+    ),
 )
 
 
@@ -76,3 +99,15 @@ def warn_of_faults(library: str, objects: Iterable[object]) -> list[str]:
         for fault in KNOWN_FAULTS
         if fault.library == library and any(map(fault.affects, used))
     ]
+
+
+def warn_of_faulty_metrics() -> list[str]:
+    """Return a warning for each faulty metric of torchmetrics that exists in this process.
+
+    Users keep their metrics in places that FedCore is not told of, so all objects are searched.
+    """
+    # Only this package has such metrics, and torchmetrics does not import it by itself.
+    if "torchmetrics.segmentation" not in sys.modules:
+        return []
+    one_of_each_class = {type(value): value for value in gc.get_objects()}
+    return warn_of_faults("torchmetrics", one_of_each_class.values())

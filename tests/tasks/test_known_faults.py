@@ -1,0 +1,96 @@
+"""Faulty metrics of torchmetrics get a warning, for as long as they are faulty."""
+
+import gc
+
+import pytest
+
+from fedcore.protocol.caveats import CaveatKind
+from fedcore.tasks import Context
+from fedcore.tasks.context import creating_task
+from support.caveats import workers_by_kind
+
+pytest.importorskip("torch")
+
+import torch
+from torchmetrics import segmentation
+
+from fedcore.tasks import TorchTask
+from tests.integrations.scripts.test_observations import run
+
+pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
+
+METRICS = {"HausdorffDistance": True, "GeneralizedDiceScore": True, "MeanIoU": False}
+"""Whether each is faulty."""
+
+
+@pytest.fixture(autouse=True)
+def _without_earlier_metrics():
+    gc.collect()
+
+
+@pytest.mark.parametrize(("height", "is_right"), [(30, True), (8, False)])
+def test_the_hausdorff_distance_is_wrong_for_a_wide_image(height, is_right):
+    truth = torch.zeros(1, height, 30, dtype=torch.long)
+    truth[0, 2:5, 15:20] = 1
+    metric = segmentation.HausdorffDistance(2, input_format="index")
+    assert (metric(truth.roll(5, dims=2), truth) == 5) == is_right
+
+
+def test_the_generalized_dice_score_changes_with_the_order_of_a_batch():
+    truth = torch.zeros(2, 8, 8, dtype=torch.long)
+    truth[0, :4] = 1
+    truth[1, 0, :2] = 2
+    prediction = truth.clone()
+    prediction[0, 7] = 2
+    metric = segmentation.GeneralizedDiceScore(3, input_format="index")
+    assert abs(metric(prediction, truth) - metric(prediction.flip(0), truth.flip(0))) > 0.01
+
+
+@pytest.mark.parametrize("is_in_function", [False, True])
+@pytest.mark.parametrize("name", METRICS)
+def test_a_torch_task_warns_once(name, is_in_function):
+    metric = getattr(segmentation, name)(2, input_format="index")
+    masks = torch.eye(4, dtype=torch.long).expand(3, 4, 4)
+    lines = []
+    context = Context(0, 1, 0, log=lines.append)
+    with creating_task(context):
+        task = TorchTask(
+            module=torch.nn.Identity,
+            optimizer=None,
+            loss=lambda *_: torch.zeros(()),
+            train_data=None,
+            eval_data=(masks, masks),
+            metrics=(lambda *pair: {"score": metric(*pair)}) if is_in_function else {"a": metric},
+        )
+    for _ in range(2):
+        task.evaluate({})
+    assert (CaveatKind.KNOWN_FAULT in context.caveats.kinds) == METRICS[name]
+    assert [name in line for line in lines] == [True] * METRICS[name]
+
+
+IMPORT = "from torchmetrics import segmentation\n"
+IN_EVALUATE = """
+def evaluate():
+    metric = segmentation.{name}(2)
+    return {{"samples": 1}}
+options["evaluate"] = evaluate
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", METRICS)
+@pytest.mark.parametrize(
+    ("before", "end"),
+    [
+        pytest.param("metric = segmentation.{name}(2)", "", id="before the loop"),
+        pytest.param("", "metric = segmentation.{name}(2)", id="in the loop"),
+        pytest.param(IN_EVALUATE, "", id="in the final evaluation"),
+    ],
+)
+def test_a_script_warns_once(tmp_path, capfd, name, before, end):
+    options = {"evaluation.everyRounds": 0}
+    before = IMPORT + before.format(name=name)
+    outcome = run(tmp_path, before, end=end.format(name=name), replicas=1, options=options)
+    kinds = workers_by_kind(outcome.record.summary)
+    assert list(kinds) == [CaveatKind.KNOWN_FAULT] * METRICS[name]
+    assert capfd.readouterr().err.count(name) == METRICS[name]
