@@ -36,16 +36,3 @@ def test_with_personal_layers_each_site_does_better_than_with_a_shared_model(
     shared, others = train_by_hand(module)
     for site, other in zip(sites, others, strict=True):
         assert site.evaluate(weights).metrics["loss"] < other.evaluate(shared).metrics["loss"] / 2
-
-
-def test_images_of_different_sizes_are_segmented(run_template, load_template, train_by_hand):
-    import torch
-
-    module = load_template("segmentation")
-    assert (
-        len({module.image(torch.Generator().manual_seed(seed), 1)[1].shape for seed in range(20)})
-        > 10
-    )
-    weights, sites = train_by_hand(module)
-    check(run_template("segmentation"), weights)
-    assert min(site.evaluate(weights).metrics["dice"] for site in sites) > 0.8

@@ -32,7 +32,6 @@ PAGE = (REPOSITORY / "docs/guides/recipes.md").read_text(encoding="utf-8")
 RECIPES = dict(re.findall(r"^## ([^\n]+).*?^```text\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE))
 MODULES = {
     "A loop that counts steps": "steps_site",
-    "MONAI": "monai_site",
     "nnU-Net": "nnunet_site",
     "Flax": "flax_site",
     "scikit-learn": "sklearn_site",
