@@ -155,7 +155,7 @@ def test_three_sandboxed_and_masked_sites_report_the_metrics_of_the_export(tmp_p
     federation = WarmFederation(tmp_path, tuple(SITES))
     for site in sites:
         add_dataset(tmp_path / site.name / "site.yaml", "default", site, {"minCount": 2}, {})
-    study = {"purpose": "Segment tumors.", "contact": "Study office"}
+    study = {"purpose": "Segment tumors.", "contact": "Study office", "metrics": ["dice", "hd95"]}
     job = federation.add_job(create_project(tmp_path, study=study))
     try:
         federation.start_all()

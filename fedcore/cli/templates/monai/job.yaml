@@ -10,6 +10,7 @@ spec:
       path: train.py               # it also runs alone: python train.py
       args: [--epochs, "{epochs}"]
   evaluation:
+    metric: dice
     everyRounds: 5                 # it predicts whole volumes, which is slow
   workers:
     replicas: 3
