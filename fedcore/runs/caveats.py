@@ -201,8 +201,8 @@ def _about_sites(summary: RunSummary) -> Iterator[str]:
 def _about_undefined_metrics(summary: RunSummary) -> Iterator[str]:
     # Metrics that concern the same workers share a sentence.
     by_workers: dict[tuple[str, ...], list[str]] = {}
-    for name, workers in summary.metrics_undefined.items():
-        by_workers.setdefault(tuple(workers), []).append(name)
+    for name, affected in summary.metrics_undefined.items():
+        by_workers.setdefault(tuple(affected), []).append(name)
     for workers, names in by_workers.items():
         yield printable(
             f"{first_names(names, _MAX_METRICS)} stayed at 0 or -1 at "
