@@ -18,6 +18,7 @@ from fedcore.engine.state import EndRequest, Stage, rounded
 from fedcore.engine.welcome import make_welcome
 from fedcore.protocol.causes import Departure, DepartureCause
 from fedcore.protocol.events import SiteReported, WorkerLeft, WorkerLost, WorkerRegistered
+from fedcore.protocol.fingerprints import ORDER_SUFFIX
 from fedcore.protocol.messages import FaultCode, HeartbeatReply, Order, OrderKind
 from fedcore.protocol.reasons import RETIRED, EndReason
 
@@ -131,11 +132,20 @@ class Sessions:
         if difference is None:
             return
         other_index, name = difference
+        if name.endswith(ORDER_SUFFIX):
+            problem = (
+                f'the order of the keys in "{name.removesuffix(ORDER_SUFFIX)}", so their outputs '
+                "may mean different things. Give the keys the same order everywhere; if your code "
+                "doesn't depend on it, sort them before you pass them as agree"
+            )
+        else:
+            problem = (
+                f'"{name}", so their models cannot be averaged. Make the values equal: check their '
+                "spelling, and if a worker lacks a class, give all workers the full list of classes"
+            )
         message = (
             f"{state.display_name(other_index)} and {state.display_name(worker.index)} differ in "
-            f'"{name}", so their models cannot be averaged. Make the values equal: check their '
-            "spelling, and if a worker lacks a class, give all workers the full list of classes. "
-            "Each worker has logged its value in a line with must_agree"
+            f"{problem}. Each worker has logged its value in a line with must_agree"
         )
         state.stop(EndRequest(EndReason.NON_RETRYABLE_EXIT, message))
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 import re
 from hashlib import sha256
 
+ORDER_SUFFIX = ".order"
+"""``NAME.order`` stands for the order of the keys in ``NAME``, and comes after all other names."""
 _DIGITS = 16
 _NAMED_HASH = re.compile(r";([\w.]{1,40})=([0-9a-f]{16})", re.ASCII)
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore._util.process.log import log_event
 from fedcore._util.process.notes import leave_note
-from fedcore.protocol.fingerprints import named_hash
+from fedcore.protocol.fingerprints import ORDER_SUFFIX, named_hash
 from fedcore.tasks.errors import TaskRefusedError
 
 if TYPE_CHECKING:
@@ -23,7 +23,8 @@ _WRAPPED = ("loader", "dataset", "datasets", "subset", "reader", "module", "mode
 """The attributes through which loaders, datasets and models hold the object that has the labels."""
 _MAX_DEPTH = 8
 _MAX_NAMES = 8
-_MAX_NAME_CHARS = 32
+_MAX_NAME_CHARS = 24
+"""With two hashes for each name, a fingerprint still fits into a `Hello`."""
 _LOGGED_CHARS = 2000
 
 
@@ -58,13 +59,57 @@ def labels_fingerprint(
     values: dict[str, object] = dict(known or {})
     for name, by_text in numberings.items():
         values[name] = [by_text[text] for text in sorted(by_text)]
-    if isinstance(agree, Mapping) and _has_names(agree):
-        values.update(agree)
-    else:
-        values["agree"] = agree
+    values.update(_name_agreed_values(agree))
     return "".join(
         _hash_and_log(name, _to_json(value)) for name, value in values.items() if value is not None
     )
+
+
+def _name_agreed_values(agree: object) -> dict[str, object]:
+    """Return the values of ``agree`` by name, followed by the orders of their dicts' keys.
+
+    An order has a hash of its own, so that the error can say that nothing else differs.
+    """
+    if isinstance(agree, Mapping) and _has_names(agree):
+        values = dict(agree)
+        # What looks like names may be the script's labels.
+        orders = {"agree": [list(agree)]} if _order_may_matter(agree) else {}
+    else:
+        values = {"agree": agree}
+        orders = {}
+    for name, value in values.items():
+        orders.setdefault(name, []).extend(_list_key_orders(value))
+    return values | {name + ORDER_SUFFIX: keys for name, keys in orders.items() if keys}
+
+
+def _list_key_orders(value: object) -> Iterator[list[object]]:
+    """Yield the keys of each dict within a value whose order may have a meaning."""
+    if isinstance(value, Mapping):
+        if _order_may_matter(value):
+            yield list(value)
+        for key in sorted(value, key=str):
+            yield from _list_key_orders(value[key])
+    elif isinstance(value, list | tuple):
+        for item in value:
+            yield from _list_key_orders(item)
+
+
+def _order_may_matter(mapping: Mapping[Any, object]) -> bool:
+    """Return whether code may go by the positions of a dict's entries.
+
+    nnU-Net does so for its regions and channels. A needless error costs less than a wrong model, so
+    the answer is yes unless the dict is of a kind that is read by key.
+    """
+    if len(mapping) <= 1:
+        return False
+    # Such keys state the positions themselves, as in {0: "cat", 1: "dog"}.
+    if all(isinstance(key, int) for key in mapping):
+        return False
+    # Texts alone may describe channels or columns, as in {"age": "float", "sex": "category"}.
+    if all(isinstance(value, str) for value in mapping.values()):
+        return True
+    # Other plain values are settings, or the IDs of a vocabulary, whose order is often random.
+    return not all(value is None or _is_scalar(value) for value in mapping.values())
 
 
 def _unwrap(sources: Iterable[object], depth: int) -> Iterator[object]:

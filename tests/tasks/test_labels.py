@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from fedcore.protocol.fingerprints import named_hashes
+from fedcore.protocol.messages import Hello
 from fedcore.tasks.errors import TaskRefusedError
 from fedcore.tasks.labels import labels_fingerprint
 
@@ -44,7 +45,7 @@ def test_agree_can_replace_or_turn_off_a_comparison():
 
 
 def test_names_are_sent_but_the_words_of_a_vocabulary_are_only_logged(capsys):
-    assert list(hashes(agree={"words": {"b", "a"}, "size": 3})) == ["words", "size"]
+    assert list(hashes(agree={"words": {"b", "a"}, "size": 3})) == ["words", "size", "agree.order"]
     assert list(hashes(agree={"asthma": 0, "gout": np.int64(1)})) == ["agree"]
     assert "asthma" in capsys.readouterr().err
 
@@ -52,3 +53,58 @@ def test_names_are_sent_but_the_words_of_a_vocabulary_are_only_logged(capsys):
 def test_a_value_that_is_not_like_json_is_refused():
     with pytest.raises(TaskRefusedError, match="agree must consist of"):
         hashes(agree=object())
+
+
+def backwards(mapping):
+    return dict(reversed(mapping.items()))
+
+
+REGIONS = {"background": 0, "whole": [1, 2], "core": [2]}
+
+
+def differing_names(first, second):
+    first, second = hashes(agree=first), hashes(agree=second)
+    return [name for name in first if first[name] != second[name]]
+
+
+@pytest.mark.parametrize(
+    "table",
+    [REGIONS, {"0": "CT", "1": "PET"}, {"sex": {"f": 0, "m": 1}, "arm": {"a": 0, "b": 1}}],
+    ids=["regions", "channels", "columns"],
+)
+@pytest.mark.parametrize(
+    "nest",
+    [lambda table: table, lambda table: [table], lambda table: {"inner": table}],
+    ids=["alone", "in a list", "in a dict"],
+)
+def test_the_order_of_a_dict_is_compared_under_a_name_of_its_own(table, nest):
+    first = {"labels": nest(table)}
+    second = {"labels": nest(backwards(table))}
+    assert differing_names(first, second) == ["labels.order"]
+
+
+@pytest.mark.parametrize("table", [REGIONS, {"0": "CT", "1": "PET"}])
+def test_the_order_of_agree_itself_is_compared(table):
+    assert differing_names(table, backwards(table)) == ["agree.order"]
+
+
+@pytest.mark.parametrize(
+    "table",
+    [
+        {"lr": 0.1, "momentum": 0.9},
+        {"optimizer": "sgd", "nesterov": True, "seed": None},
+        {"the": np.int64(0), "of": np.int64(1)},
+        {0: "cat", 1: "dog"},
+    ],
+)
+def test_settings_and_numberings_may_have_any_order(table):
+    assert hashes(agree=table) == hashes(agree=backwards(table))
+    assert hashes(agree={"table": table}) == hashes(agree={"table": backwards(table)})
+
+
+@pytest.mark.parametrize("length", range(20, 36))
+def test_the_longest_fingerprint_fits_into_a_hello(length):
+    agree = {letter * length: REGIONS for letter in "abcdefgh"}
+    known = dict.fromkeys(["classes", "label2id", "vocab", "tokenizer", "chat_template"], 1)
+    fingerprint = 64 * "0" + labels_fingerprint([], agree, known)
+    assert len(fingerprint) <= Hello.model_fields["fingerprint"].metadata[0].max_length

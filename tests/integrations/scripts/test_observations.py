@@ -103,6 +103,10 @@ def evaluate():
 options["evaluate"] = evaluate
 """
 REPLACED = "had buffers replaced by the global model"
+REGIONS = """
+labels = {"background": 0, "whole": [1, 2], "core": [2]}
+agree = {"labels": dict(sorted(labels.items())) if site else labels}
+"""
 LOADER = """
 data = torch.utils.data.TensorDataset(torch.zeros(1))
 data.classes = ["blue", "lime", "red"][site:]
@@ -140,6 +144,7 @@ def case(name, expected=None, *, slow=True, **parts):
     [
         case("class folders", 'differ in "classes"', before=LOADER),
         case("a vocabulary", 'differ in "words"', before="agree = {'words': ['a', site]}"),
+        case("swapped regions", 'differ in the order of the keys in "labels"', before=REGIONS),
         case("master weights", "optimizer.state.clear()", before=MASTER, slow=False),
         case("Lookahead", "optimizer.state.clear()", before=LOOKAHEAD),
         case(

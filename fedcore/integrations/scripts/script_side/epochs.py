@@ -77,7 +77,8 @@ def epochs(
         model with PEFT's adapters or quantized by bitsandbytes, otherwise all.
     agree : JSON-like value, or mapping of names to such values, optional
         What must be equal at all sites, such as a vocabulary or the list of labels. The job fails
-        otherwise. Class names on the loader's dataset or the model are compared anyway.
+        otherwise. Class names on the loader's dataset or the model are compared anyway. The order
+        of a dict's keys counts, except in flat settings and numberings.
 
     Yields
     ------
