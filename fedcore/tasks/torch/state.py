@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from fedcore.tasks.errors import TaskSetupError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Container, Iterable, Mapping
 
     from numpy.typing import NDArray
 
@@ -166,6 +166,17 @@ def named_tensors(module: nn.Module) -> dict[str, Tensor]:
                 f"{type(value).__name__}; only tensors can be averaged"
             )
     return tensors
+
+
+def loaded_tensors(module: nn.Module, names: Container[str]) -> dict[str, Tensor]:
+    """Return those of the module's tensors that have one of the names, each only once.
+
+    Masks, compression and noise can give the names of a tied tensor slightly different values. The
+    tensor is listed under its last name, whose value `to_state` leaves in it.
+    """
+    tensors = module.state_dict(keep_vars=True)
+    last_names = {id(tensor): name for name, tensor in tensors.items() if name in names}
+    return {name: tensors[name] for name in last_names.values()}
 
 
 def tensor_roles(tensors: Mapping[str, Tensor]) -> dict[str, str]:

@@ -96,6 +96,18 @@ def test_the_script_saves_the_global_model_without_training(run_export, parts):
     assert "warning" not in result.said
 
 
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_the_names_of_a_tied_tensor_may_differ_in_the_global_model(
+    run_export, monkeypatch, is_changed
+):
+    # Masks, compression and noise treat each name as a tensor of its own.
+    monkeypatch.setitem(GLOBAL, "tied", np.nextafter(GLOBAL["weight"], 1))
+    after = f"model.weight.data += {int(is_changed)}; {SAVE}"
+    result = run_export(before="model.tied = model.weight", after=after)
+    assert ("changes the global model" in result.said) == is_changed
+    assert result.code == (2 if is_changed else 0)
+
+
 @pytest.mark.parametrize(
     ("parts", "remark"),
     [

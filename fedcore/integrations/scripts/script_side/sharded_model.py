@@ -20,7 +20,7 @@ from fedcore.integrations.scripts.script_side.torch_model import TorchModel, def
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 from fedcore.tasks.torch.scaffold import has_control_variates
 from fedcore.tasks.torch.shards import is_sharded, locate_shard, own_shard
-from fedcore.tasks.torch.state import list_names, named_tensors
+from fedcore.tasks.torch.state import list_names, loaded_tensors, named_tensors
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -93,14 +93,11 @@ class ShardedModel(TorchModel):
     def _load_tensors(self, arrays: Weights) -> None:
         """Copy this process's part of each array, and check that the module then has it."""
         self.reshard()
-        tensors = named_tensors(self._module)
-        # The names of a tied tensor all have the same values, so the last one stands for them.
-        names = {id(tensors[name]): name for name in arrays}.values()
-        for name in names:
-            own_shard(tensors[name]).copy_(self._own_values(arrays[name], tensors[name]))
+        for name, tensor in loaded_tensors(self._module, arrays).items():
+            own_shard(tensor).copy_(self._own_values(arrays[name], tensor))
 
         # Ask the module again, since a wrapper or a hook may have handed out copies.
-        differing = self.differing_tensors({name: arrays[name] for name in names})
+        differing = self.differing_tensors(arrays)
         if differing:
             raise TaskSetupError(
                 f"the sharded model has not taken the global weights of {list_names(differing)}; "
@@ -115,8 +112,8 @@ class ShardedModel(TorchModel):
         self.reshard()
         return [
             name
-            for name, tensor in named_tensors(self._module).items()
-            if name in loaded and not _has_bits(tensor, self._own_values(loaded[name], tensor))
+            for name, tensor in loaded_tensors(self._module, loaded).items()
+            if not _has_bits(tensor, self._own_values(loaded[name], tensor))
         ]
 
     def _own_values(self, array: Any, tensor: Tensor) -> Tensor:

@@ -26,7 +26,14 @@ from fedcore.tasks.torch.precision import half_precision_parameters
 from fedcore.tasks.torch.scaffold import ControlVariates, has_control_variates
 from fedcore.tasks.torch.shards import own_shard
 from fedcore.tasks.torch.sharing import FrozenTensors, Share, TensorSharing, default_share
-from fedcore.tasks.torch.state import list_names, named_tensors, tensor_roles, to_array, to_state
+from fedcore.tasks.torch.state import (
+    list_names,
+    loaded_tensors,
+    named_tensors,
+    tensor_roles,
+    to_array,
+    to_state,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -222,9 +229,8 @@ class TorchModel(ScriptModel):
         """
         return [
             name
-            for name, tensor in self._module.state_dict().items()
-            if name in loaded
-            and not tensor.cpu().equal(torch.tensor(loaded[name]).to(tensor.dtype))
+            for name, tensor in loaded_tensors(self._module, loaded).items()
+            if not tensor.detach().cpu().equal(torch.tensor(loaded[name]).to(tensor.dtype))
         ]
 
     def saving_line(self) -> str:
