@@ -32,7 +32,6 @@ PAGE = (REPOSITORY / "docs/guides/recipes.md").read_text(encoding="utf-8")
 RECIPES = dict(re.findall(r"^## ([^\n]+).*?^```text\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE))
 MODULES = {
     "A loop that counts steps": "steps_site",
-    "nnU-Net": "nnunet_site",
     "Flax": "flax_site",
     "scikit-learn": "sklearn_site",
     "Opacus": "opacus_site",
@@ -62,14 +61,13 @@ if index == 1 and not output.exists():
     Loop.collect = collect
 output.mkdir(exist_ok=True)
 
-site = Site(index, epochs, output{arguments})
+site = Site(index, epochs, output)
 globals().update({{name: getattr(site, name) for name in dir(site) if name[0] != "_"}})
 """
 
 
 @pytest.fixture(autouse=True)
 def _environment():
-    """Undo what nnU-Net's site sets."""
     with patch.dict(os.environ, OMP_NUM_THREADS="1", JAX_PLATFORMS="cpu"):
         yield
 
@@ -130,15 +128,13 @@ def distance(first, second):
     return np.max([np.abs(first[name] - second[name]).max() for name in first])
 
 
-def run_job(title, folder, *options, epochs, site_arguments=""):
+def run_job(title, folder, *options, epochs):
     """Run a recipe with two workers, and return the process and its output with the logs."""
     recipe = RECIPES[title]
     imports = "import torch" if "torch." in recipe else "import joblib, numpy as np"
     if "nnx." in recipe:
         imports = "from flax import nnx"
-    set_up = SET_UP.format(
-        repository=str(REPOSITORY), imports=imports, module=MODULES[title], arguments=site_arguments
-    )
+    set_up = SET_UP.format(repository=str(REPOSITORY), imports=imports, module=MODULES[title])
     (folder / "train.py").write_text(set_up + recipe)
     job = {
         "apiVersion": "fedcore.dev/v1alpha1",
@@ -162,8 +158,7 @@ def run_job(title, folder, *options, epochs, site_arguments=""):
 
 @pytest.mark.parametrize("title", RECIPES)
 def test_a_job_with_a_killed_worker_is_fedavg_and_the_script_saves_its_model(title, tmp_path):
-    # nnU-Net's best checkpoint is global only with one epoch per round.
-    epochs = 1 if title == "nnU-Net" else 2
+    epochs = 2
     done, output = run_job(title, tmp_path, "--kill=worker-1@2", epochs=epochs)
     assert done.returncode == 0, output
     summary = json.loads((tmp_path / "run/summary.json").read_text())
@@ -180,11 +175,6 @@ def test_a_job_with_a_killed_worker_is_fedavg_and_the_script_saves_its_model(tit
         assert distance(site.weights(), delivered) > 10 * site.tolerance
         site.load_saved()
         assert distance(site.weights(), delivered) == 0
-        if title == "nnU-Net":
-            checkpoint = site.read_checkpoint("best")
-            site.model.load_state_dict(checkpoint["network_weights"])
-            best_model = models[checkpoint["current_epoch"] - 1]
-            assert distance(site.weights(), best_model) <= site.tolerance
         if title == "Opacus":
             assert_epsilons_cover_all_steps(site, tmp_path, ROUNDS * epochs)
 
@@ -210,9 +200,3 @@ def test_without_a_job_a_recipe_is_plain_training(title, tmp_path, monkeypatch):
 
     _, [expected] = fedavg_by_hand(title, tmp_path, workers=1, rounds=1, epochs=2)
     assert distance(site.weights(), expected) <= site.tolerance
-
-
-def test_nnunet_sites_with_different_plans_fail_the_job(tmp_path):
-    done, output = run_job("nnU-Net", tmp_path, epochs=1, site_arguments=", spacing=1 + index")
-    assert done.returncode != 0
-    assert "plans" in done.stdout + done.stderr, output

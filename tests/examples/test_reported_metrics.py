@@ -19,7 +19,7 @@ pytestmark = pytest.mark.examples
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 WITHOUT_EVALUATION = {"cox", "glm", "scaffold", "statistics"}
-RUN_ELSEWHERE = {"lora", "monai", "numpy", "personal-layers", "scikit-learn", "script"}
+RUN_ELSEWHERE = {"lora", "monai", "nnunet", "numpy", "personal-layers", "scikit-learn", "script"}
 
 
 @pytest.mark.parametrize("name", sorted(templates().keys() - WITHOUT_EVALUATION - RUN_ELSEWHERE))
