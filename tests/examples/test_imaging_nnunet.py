@@ -111,7 +111,8 @@ def export(folder, run):
     predictor.initialize_from_trained_model_folder(str(model), use_folds=None)
     exported = predictor.network.state_dict()
     for name, tensor in load_file(run / "model.safetensors").items():
-        assert torch.equal(exported[name], tensor)
+        # Under masks, the names of a tied tensor can be a rounding error apart.
+        torch.testing.assert_close(exported[name], tensor, rtol=0, atol=1e-7)
     return predictor
 
 

@@ -10,6 +10,7 @@ spec:
       path: train.py               # it also runs alone: python train.py
       args: [--epochs, "{epochs}", --cache, "{state}"]
   evaluation:
+    metric: dice                   # chooses the best model, and asks sites to share it
     everyRounds: 5                 # it predicts whole cases, which is slow
   startupDeadlineSeconds: 86400    # preprocessing can take hours
   workers:
