@@ -10,7 +10,7 @@ import math
 from fractions import Fraction
 from functools import partial
 from statistics import fmean
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -63,8 +63,20 @@ _MIN_PATIENTS_UNBOUNDED = 30
 """Distances are skewed, so their mean needs more patients for an interval than a score does."""
 
 
+class CaseValues(NamedTuple):
+    """What is known about each case and class, as arrays of shape (cases, classes)."""
+
+    values: NDArray[np.float64]
+    is_present: NDArray[np.bool_]
+    is_predicted: NDArray[np.bool_]
+
+
 def by_class(
-    values: ArrayLike, names: Iterable[str], *, patients: Iterable[Hashable] | None = None
+    values: ArrayLike,
+    names: Iterable[str],
+    *,
+    present: ArrayLike | None = None,
+    patients: Iterable[Hashable] | None = None,
 ) -> Statistic:
     """Compute the mean of a measure for each class, and the mean of these over the classes.
 
@@ -80,6 +92,9 @@ def by_class(
     names : sequence of str
         The name of each column, up to 256. Write them into the code: they must be the same at all
         sites, and leave a site unmasked.
+    present : array-like of shape (n, classes), optional
+        Bools that say which cases have the class. Pass it if other cases have a value too, as a
+        false alarm does in nnU-Net's Dice, so that a site's threshold counts the right people.
     patients : array-like of shape (n,), optional
         An ID for the patient of each case. By default, each case is another patient.
 
@@ -111,34 +126,37 @@ def by_class(
             f"values must have a row for each case and a column for each of the {empty.classes} "
             f"names, but have the shape {table.shape}"
         )
-    return add_values(empty, table, np.zeros(table.shape, bool), patients)
+    is_present = ~np.isnan(table)
+    if present is not None:
+        marks = to_array(present).astype(bool)
+        if marks.size != table.size or (marks.size and marks.shape != table.shape):
+            raise MetricInputError(f"present must have the shape {table.shape}, not {marks.shape}")
+        is_present &= marks.reshape(table.shape)
+    return add_values(empty, CaseValues(table, is_present, np.zeros(table.shape, bool)), patients)
 
 
 def add_values(
-    empty: Statistic,
-    values: NDArray[np.float64],
-    is_predicted: NDArray[np.bool_],
-    patients: Iterable[Hashable] | None,
+    empty: Statistic, table: CaseValues, patients: Iterable[Hashable] | None
 ) -> Statistic:
-    """Return the statistic of float64 values and bool marks, both of shape (cases, classes)."""
+    """Return the statistic of these cases."""
     cases = []
-    for case_values, case_marks in zip(values.tolist(), is_predicted.tolist(), strict=True):
+    for row in zip(*(array.tolist() for array in table), strict=True):
         case = {}
-        for number, (value, mark) in enumerate(zip(case_values, case_marks, strict=True)):
-            for position, entry in _block_of_case(value, is_predicted=mark).items():
-                case[number * _BLOCK_SIZE + position] = entry
+        for number, (value, is_present, is_predicted) in enumerate(zip(*row, strict=True)):
+            block = _block_of_case(value, is_present=is_present, is_predicted=is_predicted)
+            case |= {number * _BLOCK_SIZE + position: entry for position, entry in block.items()}
         cases.append(case)
 
     def sample_terms() -> tuple[ArrayLike, ArrayLike]:
-        is_finite = np.isfinite(values)
+        is_finite = np.isfinite(table.values)
         starts = np.arange(empty.classes) * _BLOCK_SIZE
         indexes = np.concatenate([starts + _FINITE, starts + _SUM])
-        return indexes, np.hstack([is_finite, np.where(is_finite, values, 0)])
+        return indexes, np.hstack([is_finite, np.where(is_finite, table.values, 0)])
 
     return with_terms(add_cases(empty, cases, patients), sample_terms)
 
 
-def _block_of_case(value: float, *, is_predicted: bool) -> Entries:
+def _block_of_case(value: float, *, is_present: bool, is_predicted: bool) -> Entries:
     """Return what one case adds to the block of a class."""
     block = {CASES: _ONE}
     if is_predicted:
@@ -146,8 +164,9 @@ def _block_of_case(value: float, *, is_predicted: bool) -> Entries:
     if math.isnan(value):
         return block
 
-    block[PEOPLE] = _ONE
-    if is_predicted:
+    if is_present:
+        block[PEOPLE] = _ONE
+    if is_present and is_predicted:
         block[DETECTED] = _ONE
     if math.isinf(value):
         return block | {_INFINITE: _ONE}

@@ -10,6 +10,7 @@ import numpy as np
 from fedcore.metrics.class_means import (
     DETECTED,
     PREDICTED,
+    CaseValues,
     add_values,
     class_means_kind,
     class_result,
@@ -114,7 +115,7 @@ def dice(
     # 2. Score the cases that have the class.
     scores = np.full(areas.true.shape, np.nan)
     np.divide(2 * areas.overlap, areas.true + areas.predicted, out=scores, where=areas.true > 0)
-    return add_values(empty, scores, areas.predicted > 0, patients)
+    return add_values(empty, CaseValues(scores, areas.true > 0, areas.predicted > 0), patients)
 
 
 def _read_names(

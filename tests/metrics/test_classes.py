@@ -154,6 +154,17 @@ def test_a_withheld_class_looks_like_an_absent_one(finds):
     assert rare.columns["false alarms"] == (30 if finds == "everything" else 0)
 
 
+def test_false_alarms_with_a_value_do_not_release_a_class_of_one_patient():
+    def released(first_score, *, has_class):
+        scores = [[first_score]] + [[0.0]] * 19
+        present = [[has_class]] + [[False]] * 19
+        statistic = metrics.by_class(scores, ["rare"], present=present)
+        assert statistic.value() == pytest.approx(first_score / 20)
+        return read_evaluation(Evaluated(20, {"dice": statistic})).without_rare_classes(10)
+
+    assert released(0.8, has_class=True) == released(0, has_class=False)
+
+
 def test_rows_of_unknown_patients_release_no_class():
     statistic = metrics.by_class(np.ones((30, 1)), ["liver"])
     evaluation = read_evaluation(Evaluated(30, {"dice": statistic}, independent=False))

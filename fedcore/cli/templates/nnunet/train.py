@@ -134,13 +134,15 @@ def evaluate(trainer, network, held_out):
         trainer.inference_allowed_mirroring_axes,
     )
     trainer.set_deep_supervision_enabled(False)
-    scores = []
+    classes = list_classes(trainer)
+    scores, present = [], []
     for case in held_out:
         image, truth, properties = case()
         predicted = predictor.predict_single_npy_array(image, properties)
         scores.append(score(predicted, truth[0], trainer))
+        present.append([np.isin(truth, label).any() for label in classes.values()])
     trainer.set_deep_supervision_enabled(True)
-    return {"samples": len(held_out), "dice": by_class(scores, list(list_classes(trainer)))}
+    return {"samples": len(held_out), "dice": by_class(scores, list(classes), present=present)}
 
 
 def save_model(trainer, folder):
