@@ -112,6 +112,11 @@ class BatchMetrics:
         metric_named_auc = named["roc_auc"] if "roc_auc" in self._additive else None
         self._is_built_in_auc = metric_named_auc in ("roc_auc", metrics.roc_auc)
 
+    @property
+    def joins_batches(self) -> bool:
+        """Whether a metric gets the outputs of all batches at once."""
+        return self._single_function is not None or bool(self._torchmetrics)
+
     def compute(self, batches: Iterable[BatchOutput]) -> dict[str, Any]:
         """Return the metrics of all batches together."""
         if self._single_function is not None:
@@ -128,9 +133,9 @@ class BatchMetrics:
                 cpu_batches.append(copy_to_cpu(batch))
         results: dict[str, Any] = sums.totals()
         if cpu_batches:
-            output, target = join_batches(cpu_batches)
+            updates = _join_if_same_shape(cpu_batches)
             for name, metric in self._torchmetrics.items():
-                results[name] = _compute_torchmetric(metric, output, target)
+                results[name] = _compute_torchmetric(metric, updates)
         return results
 
     def of_record(self, output: Any, target: Any) -> dict[str, Any]:
@@ -432,24 +437,49 @@ def _unwrap_scalar(value: Any) -> Any:
     return value
 
 
-def _compute_torchmetric(metric: Any, output: Any, target: Any) -> Any:
-    """Return the value of a torchmetrics object, or None if a class is absent.
+def _join_if_same_shape(batches: Sequence[BatchOutput]) -> list[tuple[Any, Any]]:
+    """Return one output and target for all samples; one for each batch if their shapes differ."""
+    output, target = join_batches(batches)
+    first = batches[0]
+    is_output_split = isinstance(first.output, Tensor) and isinstance(output, list)
+    is_target_split = isinstance(first.target, Tensor) and isinstance(target, list)
+    if is_output_split or is_target_split:
+        return [(batch.output, batch.target) for batch in batches]
+    return [(output, target)]
 
-    The object gets all outputs at once and in float64: it decides for each call whether to apply a
-    sigmoid, which ties large logits in float32.
-    """
-    if isinstance(output, Tensor) and isinstance(target, Tensor):
-        if output.is_floating_point():
-            output = output.double()
-        # Binary losses need floats as labels, but torchmetrics needs integers.
-        is_classification = ".classification." in type(metric).__module__
-        if is_classification and target.is_floating_point() and _is_zero_or_one(target):
-            target = target.long()
 
+def _prepare_updates(metric: Any, updates: list[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
+    """Convert outputs and targets to what a torchmetrics object needs."""
+    outputs = [output for output, _ in updates]
+    targets = [target for _, target in updates]
+    if not all(isinstance(value, Tensor) for value in outputs + targets):
+        return updates
+    has_scores = outputs[0].is_floating_point()
+    is_classification = ".classification." in type(metric).__module__
+
+    # A sigmoid ties large logits in float32.
+    if has_scores:
+        outputs = [output.double() for output in outputs]
+    # Binary losses need floats as labels, but torchmetrics needs integers.
+    if is_classification and all(map(_is_zero_or_one, targets)):
+        targets = [target.long() for target in targets]
+    # torchmetrics decides for each call whether it has got logits, so decide once for all calls.
+    if is_classification and has_scores and len(updates) > 1:
+        are_logits = any(output.min() < 0 or output.max() > 1 for output in outputs)
+        has_exclusive_classes = type(metric).__name__.startswith("Multiclass")
+        normalize = partial(torch.softmax, dim=1) if has_exclusive_classes else torch.sigmoid
+        if are_logits:
+            outputs = [normalize(output) for output in outputs]
+    return list(zip(outputs, targets, strict=True))
+
+
+def _compute_torchmetric(metric: Any, updates: list[tuple[Any, Any]]) -> Any:
+    """Return the value of a torchmetrics object, or None if a class is absent."""
     metric.cpu().reset()
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        metric.update(output, target)
+        for output, target in _prepare_updates(metric, updates):
+            metric.update(output, target)
         value = metric.compute()
     metric.reset()
     if any(_warns_of_absent_class(warning) for warning in caught):

@@ -33,7 +33,7 @@ from fedcore.tasks.local_round import GradientRule, LocalRound
 from fedcore.tasks.seeds import publicly_seeded, restore_secret_seed, seed_generators
 from fedcore.tasks.stall_clock_reset import report_progress
 from fedcore.tasks.task import Evaluated, Trained, Weights, Work
-from fedcore.tasks.torch.batch_outputs import BatchOutput
+from fedcore.tasks.torch.batch_outputs import BatchOutput, cut_batches
 from fedcore.tasks.torch.checkpoint import TrainingState, count_saved_steps
 from fedcore.tasks.torch.data import Data, LazyData, TensorColumns
 from fedcore.tasks.torch.devices import to_device, worker_device
@@ -136,8 +136,9 @@ class TorchTask:
         torchmetrics objects, or functions that return the `fedcore.metrics.Statistic` of a batch. A
         single callable takes ``(output, target)`` and returns a mapping of names to values, which
         replaces the loss. It is called once, with the outputs and targets of all batches
-        concatenated. All metrics get tensors on the CPU. None: the accuracy of a classifier, if its
-        output and targets are unambiguous. See docs/guides/evaluation.md.
+        concatenated; tensors whose samples differ in shape become a list with one for each sample.
+        All metrics get tensors on the CPU. None: the accuracy of a classifier, if its output and
+        targets are unambiguous. See docs/guides/evaluation.md.
     device : str or None
         Device of the model. None: ``context.device``, which is a GPU if PyTorch finds one. See
         docs/guides/gpus.md.
@@ -503,7 +504,7 @@ class TorchTask:
         samples = self.eval_samples()
         if self._eval_data is None or not samples:
             return Evaluated(0)
-        cuts = range(self._eval_batch_size, samples, self._eval_batch_size)
+        cuts = cut_batches(samples, self._eval_batch_size, for_joining=self._metrics.joins_batches)
         batch_indices = np.split(np.arange(samples), cuts)
         with self._loaded(weights) as module, torch.no_grad():
             seed_generators(0)  # after the module has been created, as in `_train`

@@ -103,7 +103,7 @@ def test_loss_and_perplexity_are_weighted_by_tokens(batch_size):
     assert found == pytest.approx({"loss": loss, "perplexity": np.exp(loss)})
 
 
-def test_a_function_gets_padded_batches_and_the_mean_of_scalars():
+def test_a_function_gets_only_its_own_padding_and_the_mean_of_scalars():
     def collate(texts):
         return nn.utils.rnn.pad_sequence(
             [torch.tensor(text) for text in texts], batch_first=True, padding_value=-100
@@ -115,7 +115,7 @@ def test_a_function_gets_padded_batches_and_the_mean_of_scalars():
         }
 
     def function(output, target):
-        assert target["labels"].tolist() == [[1, -100, -100], [2, 3, -100], [6, 7, 8]]
+        assert [text.tolist() for text in target["labels"]] == [[1, -100], [2, 3], [6, 7, 8]]
         return {"loss": output["loss"]}
 
     assert make(
