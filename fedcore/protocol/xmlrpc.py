@@ -23,6 +23,7 @@ from defusedxml.common import DefusedXmlException
 from defusedxml.xmlrpc import DefusedExpatParser
 
 from fedcore.protocol.errors import InvalidXmlError, RpcFaultError
+from fedcore.protocol.messages import MAX_SUM_NAME_CHARS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -326,7 +327,7 @@ _MAX_DEPTH = 40
 ten levels deep."""
 _MAX_TEXT = {
     "methodName": 128,
-    "name": 128,
+    "name": MAX_SUM_NAME_CHARS,  # a masked metric is sent under a name that lists its classes
     "i4": 400,
     "i8": 400,
     "int": 400,
