@@ -58,3 +58,13 @@ def patient_intervals(
     from bench.evaluation.patient_intervals import measure_patient_intervals
 
     report(measure_patient_intervals(patients or [10, 20, 30, 60, 100, 200], studies))
+
+
+@app.command()
+def detection(
+    federations: Annotated[int, typer.Option(min=10, help="Number of random federations.")] = 200,
+) -> None:
+    """Compare the pooled mean average precision with pycocotools': error, bytes and time."""
+    from bench.evaluation.detection import measure_detection
+
+    report(measure_detection(federations))

@@ -28,6 +28,7 @@ from fedcore.metrics.calibration_metrics import (
 )
 from fedcore.metrics.class_means import by_class
 from fedcore.metrics.classification import accuracy, confusion_matrix, f1, precision, recall
+from fedcore.metrics.detection import mean_average_precision
 from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.language_models import perplexity
 from fedcore.metrics.means import mean, ratio, total
@@ -50,6 +51,7 @@ __all__ = [
     "dice",
     "f1",
     "mean",
+    "mean_average_precision",
     "perplexity",
     "precision",
     "r2",

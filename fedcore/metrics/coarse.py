@@ -17,6 +17,7 @@ import numpy as np
 
 from fedcore.metrics import recalibration
 from fedcore.metrics.calibration_metrics import CALIBRATION_BINS, SUMS_PER_BIN
+from fedcore.metrics.detection import DETECTION_BINS, merge_detection_bins
 from fedcore.metrics.ranking import find_score_bins, score_bins
 
 if TYPE_CHECKING:
@@ -60,6 +61,9 @@ def coarsen(statistic: Statistic, bins: int) -> Statistic:
 
     The statistic keeps its shape: the contents of a coarse bin move into its first fine bin.
     """
+    if statistic.kind in DETECTION_BINS:
+        return merge_detection_bins(statistic, recalibration.coarse_edges(bins))
+
     entries_per_bin, fine_bins, starts = _plan_merging(statistic, bins)
     entries: Counter[int] = Counter()
     for index, value in statistic.entries.items():

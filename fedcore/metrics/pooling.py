@@ -10,6 +10,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore.metrics.classes import class_results, leave_threshold_to_sum, withhold_rare_classes
+from fedcore.metrics.detection import DETECTION_BINS, MAX_DETECTION_ENTRIES
 from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.registry import KINDS
 from fedcore.metrics.statistic import (
@@ -346,7 +347,16 @@ def find_problem(report: ReportContent) -> str:
         statistics = [Statistic.from_text(text) for text in report.statistics.values()]
     except ValueError:
         return "a statistic is malformed"
-    if sum(statistic.size for statistic in statistics) > MAX_ENTRIES:
+    all_entries = sum(statistic.size for statistic in statistics)
+    detection_entries = sum(
+        statistic.size for statistic in statistics if statistic.kind in DETECTION_BINS
+    )
+    if detection_entries > MAX_DETECTION_ENTRIES:
+        return (
+            f"the mean average precisions have more than {MAX_DETECTION_ENTRIES} entries; report "
+            "fewer of them"
+        )
+    if all_entries - detection_entries > MAX_ENTRIES:
         return (
             f"the statistics have more than {MAX_ENTRIES} entries; report fewer histograms of "
             "scores"

@@ -73,6 +73,8 @@ SLOWEST_BYTES_PER_SECOND = 64 * 1024
 """Minimum average transfer rate of a body."""
 INLINE_LIMIT_BYTES = 8 * 2**20
 """Largest model that XML-RPC calls carry as base64; larger ones go through the HTTP paths below."""
+MAX_STATISTICS_BYTES = 24 * 2**20
+"""Room for the statistics in a report. Under masks, a mean average precision takes up to 16 MiB."""
 MAX_SAMPLES = 2**29 - 1
 """Maximum sample count of one update. Up to this limit, ``samples * value`` is exact in float64 for
 a float32 value (29 + 24 bits)."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from statistics import fmean
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import metric_value
@@ -24,6 +26,9 @@ def class_tables(summary: RunSummary) -> list[Table]:
 
 def _table(metric: str, results: Sequence[ClassResult]) -> Table:
     rows = [_cells(metric, result) for result in results]
+    means = _mean_columns(results)
+    if means:
+        rows.append({"class": "mean", **means})
     # Some columns exist only for some classes.
     headings = list(dict.fromkeys(heading for row in rows for heading in row))
     cells = [[row.get(heading, "") for heading in headings] for row in rows]
@@ -42,6 +47,16 @@ def _cells(metric: str, result: ClassResult) -> dict[str, str]:
     if result.infinite:
         cells["infinite"] = f"{result.infinite:,}"
     return cells
+
+
+def _mean_columns(results: Sequence[ClassResult]) -> dict[str, str]:
+    """Return the mean over the classes of each column that has scores, such as AP50, not counts."""
+    scores = defaultdict(list)
+    for result in results:
+        for heading, number in result.columns.items():
+            if isinstance(number, float):
+                scores[heading].append(number)
+    return {heading: metric_value(fmean(numbers)) for heading, numbers in scores.items()}
 
 
 def _notes(metric: str, results: Sequence[ClassResult]) -> Iterator[str]:

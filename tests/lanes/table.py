@@ -66,6 +66,7 @@ SHARDS = [
         "reference/ fuzzing/ studies/fuzzing/",
         f"{_TRAINING} {_SITES} {_SCRIPTS}",
     ),
+    Group("detection", "long", "metrics/test_detection", "fedcore/metrics/"),
     Group(
         "training",
         "slow long",

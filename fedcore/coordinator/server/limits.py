@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from fedcore.http_server.errors import HttpError
 from fedcore.http_server.limits import HttpLimits
-from fedcore.protocol.messages import INLINE_LIMIT_BYTES
+from fedcore.protocol.messages import INLINE_LIMIT_BYTES, MAX_STATISTICS_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -29,6 +29,8 @@ class Limits(HttpLimits):
     """Maximum size of a call, except ``fedcore.submit`` with a valid session."""
     inline_bytes: int = INLINE_LIMIT_BYTES
     """Maximum size of a model in a call or response, before base64 encoding."""
+    statistics_bytes: int = MAX_STATISTICS_BYTES
+    """Maximum size of the statistics in a call."""
     inline_slots: int = 2
     """Maximum number of concurrent calls that carry weights as base64, and likewise of responses.
     Each takes several times the model's size in memory.
@@ -42,11 +44,11 @@ class Limits(HttpLimits):
 
     @property
     def inline_call_bytes(self) -> int:
-        """Maximum size of a ``fedcore.submit`` call.
+        """Maximum size of a ``fedcore.submit`` call, which may have weights or large statistics.
 
         Base64 adds a third, and line breaks and the struct add a little more.
         """
-        return self.rpc_bytes + int(1.4 * self.inline_bytes)
+        return self.rpc_bytes + max(int(1.4 * self.inline_bytes), self.statistics_bytes)
 
 
 _WAITING_PER_WORKER = 8

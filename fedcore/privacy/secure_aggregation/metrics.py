@@ -14,13 +14,17 @@ import base64
 import hashlib
 from typing import TYPE_CHECKING
 
+import numpy as np
+
 from fedcore.metrics.registry import KINDS, MEANS
 from fedcore.metrics.statistic import TRAILING_ENTRIES, Statistic, reveals_scores
 from fedcore.protocol.cohort import SumContext
 from fedcore.protocol.sums import add_entries, wrap
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Collection, Iterable, Sequence
+
+    from fedcore.metrics.registry import Entries, StatisticKind
 
 
 TRAIN_LOSS = "train_loss"
@@ -148,8 +152,26 @@ def unmask_statistic(summed: str, elements: Iterable[str]) -> Statistic | None:
         kind, classes, _ = summed.removeprefix(STATISTIC).split("/", 2)
         empty = Statistic.from_text(f"{kind}/{classes}/")
         terms = [base64.b64decode(element, validate=True) for element in elements]
-        entries = add_entries(terms, empty.size + TRAILING_ENTRIES, KINDS[kind].entry_bytes)
+        entries = _add_masked(terms, empty.size + TRAILING_ENTRIES, KINDS[kind])
     except ValueError:
         return None
-    statistic = empty.with_sent_entries(dict(enumerate(entries)))
+    statistic = empty.with_sent_entries(entries)
     return statistic if statistic.is_valid else None
+
+
+def _add_masked(terms: Sequence[bytes], count: int, kind: StatisticKind) -> Entries:
+    """Return the entries of the sum of masked statistics. Raise ValueError for a wrong length."""
+    if kind.is_real:
+        return dict(enumerate(add_entries(terms, count, kind.entry_bytes)))
+
+    # A histogram can have millions of counts, most of which are 0. None is negative, so each can be
+    # read from its own bytes.
+    length = count * kind.entry_bytes
+    if any(len(term) != length for term in terms):
+        raise ValueError("a statistic has the wrong length")
+    total = wrap(sum(int.from_bytes(term, "little") for term in terms), length)
+    words = np.zeros((count, 8), np.uint8)
+    words[:, : kind.entry_bytes] = np.frombuffer(total, np.uint8).reshape(count, -1)
+    counts = words.view("<u8")[:, 0]
+    indexes = np.flatnonzero(counts)
+    return dict(zip(indexes.tolist(), counts[indexes].tolist(), strict=True))

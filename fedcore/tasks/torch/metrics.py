@@ -47,7 +47,7 @@ _METRICS_OF_SCORES = (
     "dice",
 )
 """The built-in metrics that take ``from_logits``."""
-_BUILT_IN = (*_METRICS_OF_SCORES, "rmse", "r2", "perplexity")
+_BUILT_IN = (*_METRICS_OF_SCORES, "rmse", "r2", "perplexity", "mean_average_precision")
 _TAKES_LOGITS = {
     functional.binary_cross_entropy_with_logits: True,
     nn.BCEWithLogitsLoss: True,
@@ -107,6 +107,9 @@ class BatchMetrics:
                 self._torchmetrics[name] = metric
             elif metric != "loss":  # the loss is always computed
                 self._additive[name] = self._resolve(metric)
+        # In evaluation, a detector returns boxes in place of what its loss needs.
+        functions = [_split_options(metric)[0] for metric in named.values()]
+        self._is_detector = any(one is metrics.mean_average_precision for one in functions)
         # `of_record` treats the built-in AUC specially, but not another metric of that name. The
         # built-in one may be given by its name or as a function.
         metric_named_auc = named["roc_auc"] if "roc_auc" in self._additive else None
@@ -185,7 +188,7 @@ class BatchMetrics:
                     "as metrics"
                 )
 
-        if "loss" not in statistics:
+        if "loss" not in statistics and not self._is_detector:
             # A loss is a mean over the labels that it does not ignore, and NaN if there are none.
             has_class_labels = isinstance(labels, Tensor) and labels.dtype == torch.int64
             weight = int((labels != IGNORED_LABEL).sum()) if has_class_labels else samples
@@ -228,6 +231,11 @@ class BatchMetrics:
                 "dice must be told what the masks are; pass metrics={'dice': functools.partial("
                 "fedcore.metrics.dice, labels={1: 'liver'})} for label maps, or channels=['tumor', "
                 "'core'] in place of labels for a channel per class"
+            )
+        if metric == "mean_average_precision" and "labels" not in options:
+            raise TaskSetupError(
+                "mean_average_precision must be told the classes; pass metrics=functools.partial("
+                "fedcore.metrics.mean_average_precision, labels={1: 'nodule'})"
             )
         return partial(self._compute_built_in, metric, options)
 
@@ -360,6 +368,8 @@ def _default_name(metric: Any) -> str:
     if isinstance(metric, str):
         return metric
     function, _ = _split_options(metric)
+    if function is metrics.mean_average_precision:
+        return "map"
     if _is_built_in(function):
         return str(function.__name__)
     return type(metric).__name__

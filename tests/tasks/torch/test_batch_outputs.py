@@ -1,5 +1,6 @@
 """A metrics function gets what the model gave for each sample, whatever the batch size."""
 
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -9,6 +10,7 @@ import torchmetrics
 from sklearn.metrics import roc_auc_score
 from torch import nn
 
+from fedcore.metrics import mean_average_precision
 from fedcore.tasks import TorchTask
 from fedcore.tasks.errors import TaskSetupError
 
@@ -132,3 +134,30 @@ def test_torchmetrics_gets_only_real_pixels_and_reads_all_logits_alike(batch_siz
     logits, labels = (torch.cat(part, dim=1)[0] for part in zip(*batches, strict=True))
     found = evaluate({"auc": torchmetrics.AUROC("binary")}, forward, batch_size)
     assert found["auc"] == pytest.approx(roc_auc_score(labels, logits))
+
+
+MAP = partial(mean_average_precision, labels={1: "nodule"})
+
+
+@pytest.mark.parametrize("batch_size", [1, 2, 5])
+@pytest.mark.parametrize(
+    "metrics",
+    [MAP, {"map": MAP}, lambda outputs, targets: {"map": MAP(targets, outputs)}],
+    ids=["alone", "named", "in a function"],
+)
+@pytest.mark.parametrize(("shift", "expected"), [(0, 1), (2, 0)], ids=["perfect", "other images"])
+def test_a_detector_is_judged_image_by_image(metrics, batch_size, shift, expected):
+    def image(row):
+        left = 20 * (int(row) % SAMPLES)
+        return {"boxes": torch.tensor([[left, 0, left + 8, 8]]), "labels": torch.tensor([1])}
+
+    def forward(rows):
+        found = [image(row + shift) | {"scores": torch.tensor([0.9])} for row in rows]
+        return found, tuple(map(image, rows))
+
+    assert evaluate(metrics, forward, batch_size) == {"map": expected}
+
+
+def test_a_detector_must_name_its_classes():
+    with pytest.raises(TaskSetupError, match="must be told the classes"):
+        evaluate(["mean_average_precision"], None, 1)
