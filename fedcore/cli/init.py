@@ -27,7 +27,7 @@ _NAME_CHARS = 45
 _FOLDER = Path(__file__).parent / "templates"
 _MODEL_ROWS = (
     "| `model.py` | the network and its preprocessing |\n"
-    "| `predict.py` | classifies images with a trained model |\n"
+    "| `predict.py` | applies a trained model to images |\n"
 )
 _TABLES_ROW = (
     "| `site-*.csv` | a made-up table for each site; replace them with your own, and edit the "

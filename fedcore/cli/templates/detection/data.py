@@ -1,0 +1,80 @@
+"""Images with annotations in COCO's format, and made-up ones."""
+
+import json
+import zlib
+from collections import defaultdict
+
+import torch
+from model import LABELS, read_image
+
+
+class CocoImages(torch.utils.data.Dataset):
+    """The images of a folder that its annotations.json lists, either held out or for training."""
+
+    def __init__(self, folder, *, held_out):
+        self.folder = folder
+        coco = json.loads((folder / "annotations.json").read_text(encoding="utf-8"))
+        self.images = [image for image in coco["images"] if is_held_out(image) == held_out]
+
+        # Go by the names of the classes, because each site's tool may number them differently.
+        label_of_name = {name: label for label, name in LABELS.items()}
+        name_of_id = {category["id"]: category["name"] for category in coco["categories"]}
+        self.annotations = defaultdict(list)
+        for annotation in coco["annotations"]:
+            name = name_of_id[annotation["category_id"]]
+            if name not in label_of_name:
+                raise ValueError(f"the class {name!r} is not in LABELS; add it in model.py")
+            left, top, width, height = annotation["bbox"]
+            box = [left, top, left + width, top + height]
+            is_crowd = bool(annotation.get("iscrowd"))
+            self.annotations[annotation["image_id"]].append((box, label_of_name[name], is_crowd))
+
+    def __len__(self):
+        return len(self.images)
+
+    def __getitem__(self, index):
+        image = self.images[index]
+        target = make_target(self.annotations[image["id"]])
+        return read_image(self.folder / image["file_name"]), target, patient_of(image)
+
+
+def patient_of(image):
+    return str(image.get("patient", image["file_name"]))
+
+
+def is_held_out(image):
+    """Hold out a fifth of the patients. Each stays on the same side when others are added."""
+    return zlib.crc32(patient_of(image).encode()) % 5 == 0
+
+
+def make_target(annotations):
+    """Return torchvision's dict for an image, given (box, label, is_crowd) for each annotation."""
+    boxes, labels, is_crowd = zip(*annotations, strict=True) if annotations else ((), (), ())
+    return {
+        "boxes": torch.tensor(boxes, dtype=torch.float32).reshape(-1, 4),
+        "labels": torch.tensor(labels, dtype=torch.int64),
+        "iscrowd": torch.tensor(is_crowd, dtype=torch.bool),
+    }
+
+
+def make_up_images(count, seed):
+    """Return noisy images with up to two patches, whose brightness shows their class."""
+    random = torch.Generator().manual_seed(seed)
+
+    def draw(low, high):
+        return int(torch.randint(low, high + 1, (), generator=random))
+
+    samples = []
+    for patient in range(count):
+        height, width = 64, draw(64, 96)
+        image = torch.zeros(3, height, width)
+        annotations = []
+        for _ in range(draw(0, 2)):
+            number = draw(0, len(LABELS) - 1)
+            left, top = draw(0, width - 24), draw(0, height - 24)
+            right, bottom = left + draw(12, 24), top + draw(12, 24)
+            image[:, top:bottom, left:right] = 0.8 * (number + 1) / len(LABELS)
+            annotations.append(([left, top, right, bottom], sorted(LABELS)[number], False))
+        image += 0.2 * torch.rand(height, width, generator=random)
+        samples.append((image, make_target(annotations), patient))
+    return samples
