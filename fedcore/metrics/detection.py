@@ -53,23 +53,23 @@ if TYPE_CHECKING:
 class DetectionBins(NamedTuple):
     """How finely the scores are counted. More classes get fewer bins, to fit into a message."""
 
-    count: int
+    per_row: int
     max_classes: int
 
     @property
     def kind(self) -> str:
         """The name of the kind of statistic."""
-        return f"map_{self.count}"
+        return f"map_{self.per_row}"
 
     @property
     def block_size(self) -> int:
         """The number of entries for each class."""
-        return COMMON_ENTRIES + _ROWS * self.count + 1
+        return COMMON_ENTRIES + _ROWS * self.per_row + 1
 
     def find(self, logits: NDArray[np.float64]) -> NDArray[np.int64]:
         """Return the bins of float64 logits of any shape, as int64 of the same shape."""
-        positions = self.count * np.interp(logits, _LOGIT_RANGES, _SHARES_OF_BINS)
-        return np.asarray(np.minimum(positions, self.count - 1), dtype=np.int64)
+        positions = self.per_row * np.interp(logits, _LOGIT_RANGES, _SHARES_OF_BINS)
+        return np.asarray(np.minimum(positions, self.per_row - 1), dtype=np.int64)
 
 
 class Bounded(NamedTuple):
@@ -193,7 +193,7 @@ def mean_average_precision(
 # Arguments
 
 
-def _number_classes(labels: Mapping[int, str]) -> dict[int, int]:
+def _number_classes(labels: Any) -> dict[int, int]:
     """Return the number of each label's block, which does not depend on the order of the dict."""
     is_valid = isinstance(labels, Mapping) and all(
         isinstance(label, int | np.integer) for label in labels
@@ -276,7 +276,7 @@ def _index_detections(matches: BoxMatches, bins: DetectionBins) -> NDArray[np.in
     is_detection = np.ones(len(logits), dtype=bool)
     is_in_row = np.column_stack([is_detection, matches.is_matched, matches.is_ignored])
     detections, rows = np.nonzero(is_in_row)
-    return np.asarray(in_first_row[detections] + rows * bins.count)
+    return np.asarray(in_first_row[detections] + rows * bins.per_row)
 
 
 def _count_case(
@@ -299,11 +299,11 @@ def merge_detection_bins(statistic: Statistic, edges: NDArray[np.float64]) -> St
     """
     bins = DETECTION_BINS[statistic.kind]
     starts = np.append(0, bins.find(edges))
-    start_of_bin = starts[np.searchsorted(starts, np.arange(bins.count), side="right") - 1]
+    start_of_bin = starts[np.searchsorted(starts, np.arange(bins.per_row), side="right") - 1]
 
     # How far each entry of a block moves. Those before and after the rows stay.
     shifts = np.zeros(bins.block_size, dtype=np.int64)
-    shifts[COMMON_ENTRIES:-1] = np.tile(start_of_bin - np.arange(bins.count), _ROWS)
+    shifts[COMMON_ENTRIES:-1] = np.tile(start_of_bin - np.arange(bins.per_row), _ROWS)
     shift_by_position = shifts.tolist()
 
     entries: Counter[int] = Counter()
@@ -358,7 +358,7 @@ def _score_class(bins: DetectionBins, block: Entries) -> DetectionScores | None:
         return None
     dense = np.zeros(bins.block_size)
     dense[list(block)] = list(block.values())
-    rows = dense[COMMON_ENTRIES:-1].reshape(_ROWS, bins.count)[:, ::-1]
+    rows = dense[COMMON_ENTRIES:-1].reshape(_ROWS, bins.per_row)[:, ::-1]
     detections, matched, ignored = np.split(rows, [1, 1 + _THRESHOLDS])
 
     # Only a dishonest site sends more matches than detections.
@@ -418,7 +418,7 @@ def _class_result(bins: DetectionBins, name: str, block: Entries) -> ClassResult
 def _make_kind(bins: DetectionBins) -> StatisticKind:
     layout = ClassLayout(
         bins.block_size,
-        first_label_entry=COMMON_ENTRIES + bins.count,
+        first_label_entry=COMMON_ENTRIES + bins.per_row,
         result=partial(_class_result, bins),
     )
     return StatisticKind(

@@ -94,7 +94,7 @@ def _join_sequences(batches: Sequence[Any], sizes: Sequence[int]) -> Any:
         return items
 
     # Plain values, such as the words of all texts, have no parts that could be joined.
-    containers = Tensor | np.ndarray | Mapping | tuple | list
+    containers = (Tensor, np.ndarray, Mapping, tuple, list)
     has_parts = any(isinstance(item, containers) or is_dataclass(item) for item in items)
     if not has_parts and not is_named_tuple:
         return items
