@@ -174,7 +174,17 @@ SHARDS = [
 ]
 GROUPS = {group.name: group for group in LANES + SHARDS}
 
-SAMPLED = ("mutations", "training", "devices", "faults", "jobs", "studies", "docs", "tools")
+SAMPLED = (
+    "mutations",
+    "detection",
+    "training",
+    "devices",
+    "faults",
+    "jobs",
+    "studies",
+    "docs",
+    "tools",
+)
 """The shards from which `make sample` draws. They need no cluster or environment of their own."""
 
 _USED_BY_ALL = ("pyproject.toml", "requirements.lock", "tests/conftest.py", "tests/support/")
