@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.process.log import log_event
 from fedcore._util.process.notes import leave_note
 from fedcore.metrics.gain_interval import keep_evaluation
-from fedcore.metrics.pooling import LOSS, ClientMetrics
+from fedcore.metrics.pooling import LOSS, ClientMetrics, own_value
 from fedcore.metrics.registry import KINDS
-from fedcore.metrics.statistic import MAX_NAME_CHARS, MIN_SITE_SUPPORT, Statistic, is_name
+from fedcore.metrics.statistic import MAX_NAME_CHARS, Statistic, is_name
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -51,7 +51,7 @@ def read_evaluation(
 
     metrics = dict(result.metrics)
     for name, statistic in statistics.items():
-        value = statistic.value(MIN_SITE_SUPPORT)
+        value = own_value(statistic)
         if value is not None:
             metrics[name] = value
     texts = {name: statistic.to_text() for name, statistic in statistics.items()}

@@ -142,7 +142,7 @@ class ClientMetrics(NamedTuple):
             texts[name] = released.to_text()
             # The client's own value has all classes, too.
             metrics.pop(name, None)
-            value = released.value(MIN_SITE_SUPPORT)
+            value = own_value(released)
             if value is not None:
                 metrics[name] = value
         return self._replace(metrics=metrics, statistics=texts)
@@ -212,6 +212,14 @@ class PooledMetrics(NamedTuple):
             if has_wide_bounds or any(result.infinite for result in results):
                 names.append(name)
         return names
+
+
+def own_value(statistic: Statistic) -> float | None:
+    """Return the value that one client reports beside its statistic, if it may have one."""
+    # The value can be shown without the statistic, and then nothing would say what it leaves out.
+    if any(result.infinite for result in class_results(statistic)):
+        return None
+    return statistic.value(MIN_SITE_SUPPORT)
 
 
 def combine(parts: Iterable[ClientMetrics]) -> ClientMetrics:

@@ -166,6 +166,9 @@ SHARDS = [
         "examples/test_trainer examples/test_lora examples/test_stragglers.py",
         _FRAMEWORKS,
     ),
+    Group(
+        "examples-imaging", "examples", "examples/test_imaging_", f"{_FRAMEWORKS} fedcore/metrics/"
+    ),
     Group("examples-libraries", "examples", "examples/test_library_", _FRAMEWORKS),
     Group("examples-recipes", "examples", "examples/ integrations/scripts/", _FRAMEWORKS),
     # Random seeds. The Makefile gives these two a time budget.

@@ -106,6 +106,13 @@ def test_infinite_values_are_counted_and_choose_no_model():
     assert (pooled.values, pooled.inexact) == ({"hd95": 6.5}, ["hd95"])
 
 
+def test_a_site_sends_no_bare_mean_that_leaves_out_infinite_values():
+    statistic = metrics.by_class([[2.0]] * 19 + [[INF]], ["liver"])
+    evaluation = read_evaluation(Evaluated(20, {"hd95": statistic}))
+    assert evaluation.metrics == evaluation.without_rare_classes(10).metrics == {}
+    assert evaluation.pool().values == {"hd95": 2}
+
+
 def test_thirteen_organs_with_three_measures_are_three_metrics():
     organs = [f"organ {number}" for number in range(13)]
     values = np.random.default_rng(0).random((20, 13))

@@ -906,7 +906,7 @@ spec:
                 - message: mode, target and patience need metric
                   rule: has(self.metric) || !(has(self.mode) || has(self.target) || has(self.patience))
                 - message: set mode to max or min for this metric
-                  rule: '!has(self.metric) || has(self.mode) || self.metric in [''accuracy'', ''roc_auc'', ''auc'', ''average_precision'', ''f1'', ''dice'', ''r2'', ''precision'', ''recall'', ''perplexity'', ''rmse'', ''loss'', ''brier_score'', ''calibration'', ''test_accuracy'', ''test_roc_auc'', ''test_auc'', ''test_average_precision'', ''test_f1'', ''test_dice'', ''test_r2'', ''test_precision'', ''test_recall'', ''test_perplexity'', ''test_rmse'', ''test_loss'', ''test_brier_score'', ''test_calibration'']'
+                  rule: '!has(self.metric) || has(self.mode) || self.metric in [''accuracy'', ''roc_auc'', ''auc'', ''average_precision'', ''f1'', ''dice'', ''map'', ''r2'', ''precision'', ''recall'', ''perplexity'', ''rmse'', ''loss'', ''brier_score'', ''calibration'', ''hd95'', ''test_accuracy'', ''test_roc_auc'', ''test_auc'', ''test_average_precision'', ''test_f1'', ''test_dice'', ''test_map'', ''test_r2'', ''test_precision'', ''test_recall'', ''test_perplexity'', ''test_rmse'', ''test_loss'', ''test_brier_score'', ''test_calibration'', ''test_hd95'']'
                 - message: minDelta needs patience
                   rule: has(self.patience) || !has(self.minDelta)
               aggregation:
