@@ -11,6 +11,7 @@ import threading
 import traceback
 from collections import Counter
 from contextlib import suppress
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -34,6 +35,9 @@ pytest_plugins = [
 ]
 # Its control, xgboost-cpu, is installed only on Linux.
 collect_ignore = [] if ON_LINUX else ["studies/analyses/test_boosting.py"]
+# These import packages that only the environment of `make examples` has.
+if find_spec("nnunetv2") is None:
+    collect_ignore_glob = ["examples/test_imaging_monai.py", "examples/test_imaging_nnunet*.py"]
 
 settings.register_profile("fedcore", deadline=None)  # a busy machine is no error
 settings.load_profile("fedcore")

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore._util.process.log import log_event
 from fedcore._util.process.notes import leave_note
+from fedcore.metrics.classes import count_cases
 from fedcore.metrics.gain_interval import keep_evaluation
 from fedcore.metrics.pooling import LOSS, ClientMetrics, own_value
 from fedcore.metrics.registry import KINDS
@@ -63,6 +64,23 @@ def _has_more_observations(statistic: Statistic, samples: int) -> bool:
     if count_observations is None:
         return False
     return count_observations(statistic.entries, statistic.classes) > samples
+
+
+def find_miscounted(evaluated: Evaluated) -> dict[str, int]:
+    """Return the number of cases of each metric by class whose cases are not the samples.
+
+    A batch is then missing, or the rows of an image were taken for cases.
+    """
+    miscounted = {}
+    for name, statistic in getattr(evaluated, "statistics", {}).items():
+        if not statistic.names:
+            continue
+        cases = round(count_cases(statistic.entries, KINDS[statistic.kind].unit))
+        # With their patients, the cases may be slices of the samples.
+        has_extra_cases = cases > evaluated.samples and not statistic.row_counts.rows
+        if cases < evaluated.samples or has_extra_cases:
+            miscounted[str(name)] = cases
+    return miscounted
 
 
 def read_training(trained: Trained) -> ClientMetrics:

@@ -30,7 +30,7 @@ from fedcore.client.exit_status import (
     PublicCause,
     after_failure,
 )
-from fedcore.client.metrics import read_evaluation, read_training
+from fedcore.client.metrics import find_miscounted, read_evaluation, read_training
 from fedcore.client.partial_work import Cutoff
 from fedcore.client.state_dir import seed_secret
 from fedcore.client.task_profile import (
@@ -566,6 +566,9 @@ class TaskRunner:
     def _evaluate_task(self, weights: Weights, order: Order, version: int) -> ClientMetrics:  # noqa: ARG002 - for the subclass
         with self._user_code("evaluation"), self._seeded("evaluate", version, inputs=[weights]):
             evaluated = self._task.evaluate(weights)  # type: ignore[attr-defined]  # ordered only from tasks that have it
+            for name, cases in find_miscounted(evaluated).items():
+                counts = f"{name}: {cases} cases, {evaluated.samples} samples"
+                self.caveats.add(CaveatKind.MISCOUNTED_CASES, counts)
             return read_evaluation(
                 evaluated, self._worker_index, independent=self._has_independent_rows
             )

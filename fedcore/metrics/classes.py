@@ -24,7 +24,7 @@ from fedcore.protocol.interval_types import NoInterval
 from fedcore.protocol.messages import MAX_SUM_NAME_CHARS
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable, Iterable, Sequence
+    from collections.abc import Hashable, Iterable, Mapping, Sequence
 
     from fedcore.metrics.registry import ClassLayout, Entries, StatisticKind
     from fedcore.protocol.interval_types import ClassResult
@@ -68,6 +68,14 @@ def empty_statistic(kind: str, names: Iterable[str]) -> Statistic:
     if len(statistic.shape) > _MAX_SHAPE_CHARS:
         raise MetricInputError("the names of the classes are too long; abbreviate them")
     return statistic
+
+
+def named_labels(labels: Mapping[int, str | None]) -> dict[int, str]:
+    """Return the labels that have a name, in rising order, which is that of their blocks.
+
+    So the statistics of two sites can be added only if they order their classes alike.
+    """
+    return {label: name for label, name in sorted(labels.items()) if name is not None}
 
 
 def add_cases(

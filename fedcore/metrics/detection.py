@@ -33,6 +33,7 @@ from fedcore.metrics.classes import (
     add_cases,
     count_people_once,
     empty_statistic,
+    named_labels,
     read_blocks,
 )
 from fedcore.metrics.errors import MetricInputError
@@ -108,6 +109,8 @@ and from 37 in float64."""
 _SHARES_OF_BINS = (0.0, 0.05, 0.95, 1.0)
 _RECALLS = np.linspace(0, 1, 101)
 """The average precision is the mean of the interpolated precision at these recalls."""
+_LEFT_OUT = -1
+_BACKGROUND_LABELS = (0, -1)
 _CONFIDENT_SCORE = 0.5
 """For a site's ``minCount``, the model has found a class in a person from this score on. Detectors
 give faint scores to every class in nearly everyone."""
@@ -117,7 +120,7 @@ def mean_average_precision(
     y_true: Sequence[Mapping[str, Any]],
     y_pred: Sequence[Mapping[str, Any]],
     *,
-    labels: Mapping[int, str],
+    labels: Mapping[int, str | None],
     patients: Iterable[Hashable] | None = None,
 ) -> Statistic:
     """Compute COCO's mean average precision of boxes, over IoU thresholds from 0.5 to 0.95.
@@ -135,11 +138,11 @@ def mean_average_precision(
         For each image, as in torchvision: ``boxes`` of shape (n, 4) as x1, y1, x2, y2, integer
         ``labels`` of shape (n,), and optionally ``iscrowd`` of shape (n,).
     y_pred : sequence of dict
-        For each image: ``boxes``, ``labels``, and ``scores`` from 0 to 1. Detections with a label
-        that is not in ``labels``, such as the background's, are left out.
+        For each image: ``boxes``, ``labels``, and ``scores`` from 0 to 1. Detections with the label
+        0 or -1 are left out as background, unless ``labels`` names it.
     labels : dict of int to str
         The name of each class by its label, up to 256. Write them into the code: they must be the
-        same at all sites, and leave a site unmasked.
+        same at all sites, and leave a site unmasked. A label with the name None is left out.
     patients : array-like of shape (n_images,), optional
         An ID for the patient of each image. By default, each image is another patient.
 
@@ -153,7 +156,7 @@ def mean_average_precision(
     ------
     MetricInputError
         A key is missing, shapes do not match, a box ends before it starts, a score is out of range,
-        or an object's label is not in ``labels``.
+        or a label is not in ``labels``.
 
     Examples
     --------
@@ -169,9 +172,10 @@ def mean_average_precision(
     """
     # 1. Read the arguments. From here on, a label is the number of its class's block.
     numbers = _number_classes(labels)
-    fitting = [bins for bins in DETECTION_BINS.values() if len(numbers) <= bins.max_classes]
+    names = named_labels(labels).values()
+    fitting = [bins for bins in DETECTION_BINS.values() if len(names) <= bins.max_classes]
     bins = fitting[0]
-    empty = empty_statistic(bins.kind, [labels[label] for label in numbers])
+    empty = empty_statistic(bins.kind, names)
     _check_images(y_true, y_pred)
     truths = [_read_truth(image, numbers) for image in y_true]
     if not all(map(_is_finite, y_pred)):
@@ -194,15 +198,16 @@ def mean_average_precision(
 
 
 def _number_classes(labels: Any) -> dict[int, int]:
-    """Return the number of each label's block, which does not depend on the order of the dict."""
+    """Return the number of each label's block, or `_LEFT_OUT` if it has the name None."""
     is_valid = isinstance(labels, Mapping) and all(
         isinstance(label, int | np.integer) for label in labels
     )
-    if not is_valid or not 0 < len(labels) <= MAX_CLASSES:
+    if not is_valid or not 0 < len(named_labels(labels)) <= MAX_CLASSES:
         raise MetricInputError(
             f'labels must name 1 to {MAX_CLASSES} classes by their label, as in {{1: "nodule"}}'
         )
-    return {label: number for number, label in enumerate(sorted(labels))}
+    numbers = {label: number for number, label in enumerate(named_labels(labels))}
+    return dict.fromkeys(labels, _LEFT_OUT) | numbers
 
 
 def _check_images(y_true: Sequence[Any], y_pred: Sequence[Any]) -> None:
@@ -221,6 +226,10 @@ def _is_finite(image: Mapping[str, Any]) -> bool:
 
 
 def _read_boxes(values: ArrayLike) -> NDArray[np.float64]:
+    # torchvision's `BoundingBoxes` know their format.
+    box_format = getattr(getattr(values, "format", None), "name", "XYXY")
+    if box_format != "XYXY":
+        raise MetricInputError(f"boxes have the format {box_format}; convert them to XYXY")
     boxes = to_array(values).astype(np.float64)
     if boxes.size == 0:
         return boxes.reshape(0, 4)
@@ -251,7 +260,9 @@ def _read_truth(image: Mapping[str, Any], numbers: Mapping[int, int]) -> TrueBox
     is_crowd = np.zeros(len(boxes), dtype=bool)
     if "iscrowd" in image:
         is_crowd = _read_column(image, "iscrowd", len(boxes)).astype(bool)
-    return TrueBoxes(boxes, np.array([numbers[label] for label in labels], np.int64), is_crowd)
+    classes = np.array([numbers[label] for label in labels], np.int64)
+    is_named = classes != _LEFT_OUT
+    return TrueBoxes(boxes[is_named], classes[is_named], is_crowd[is_named])
 
 
 def _read_detections(image: Mapping[str, Any], numbers: Mapping[int, int]) -> DetectedBoxes:
@@ -260,8 +271,15 @@ def _read_detections(image: Mapping[str, Any], numbers: Mapping[int, int]) -> De
     if ((scores < 0) | (scores > 1)).any():
         raise MetricInputError("scores must be from 0 to 1; apply a sigmoid to logits")
     labels = _read_column(image, "labels", len(boxes)).tolist()
-    classes = np.array([numbers.get(label, -1) for label in labels], np.int64)
-    is_named = classes >= 0
+    # If they were dropped, a site that numbers its classes wrongly would lose its false alarms.
+    unknown = set(labels) - {*numbers, *_BACKGROUND_LABELS}
+    if unknown:
+        raise MetricInputError(
+            f"a detection has the label {min(unknown)}, which is not in labels; name it, or give "
+            "it the name None to leave it out"
+        )
+    classes = np.array([numbers.get(label, _LEFT_OUT) for label in labels], np.int64)
+    is_named = classes != _LEFT_OUT
     return DetectedBoxes(boxes[is_named], classes[is_named], scores[is_named])
 
 

@@ -16,7 +16,7 @@ from fedcore.metrics.class_means import (
     class_result,
     read_count,
 )
-from fedcore.metrics.classes import CASES, empty_statistic
+from fedcore.metrics.classes import CASES, empty_statistic, named_labels
 from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.inputs import (
     IGNORED_LABEL,
@@ -37,6 +37,9 @@ if TYPE_CHECKING:
     from fedcore.metrics.registry import Entries
     from fedcore.protocol.interval_types import ClassResult
 
+FALSE_ALARMS = "false alarms"
+"""The column that counts the cases without a class in which the model has found it."""
+
 
 class _Areas(NamedTuple):
     """The pixels of each class in one case, as integers of shape (classes,)."""
@@ -50,7 +53,7 @@ def dice(
     y_true: Any,
     y_pred: Any,
     *,
-    labels: Mapping[int, str] | None = None,
+    labels: Mapping[int, str | None] | None = None,
     channels: Sequence[str | None] | None = None,
     from_logits: bool | None = None,
     patients: Iterable[Hashable] | None = None,
@@ -67,7 +70,8 @@ def dice(
     y_pred : array-like of shape (n, ...), or list of n arrays
         The predicted masks, or scores.
     labels : dict of int to str, optional
-        For label maps: the name of each label to score, such as ``{1: "liver", 2: "tumor"}``. A
+        For label maps: the name of each label but the background's 0, such as
+        ``{1: "liver", 2: "tumor"}``. A label with the name None gets no score. A
         true mask has the shape (d1, ...) or (1, d1, ...). A prediction is a label map, or the score
         of label 1 in that shape, or has a score for each label, of shape (labels, d1, ...).
     channels : list of str or None, optional
@@ -107,7 +111,7 @@ def dice(
         if np.isnan(prediction).any():
             return FAILED
         if labels is not None:
-            counts[case] = _count_labels(truth, prediction, list(labels), from_logits=from_logits)
+            counts[case] = _count_labels(truth, prediction, labels, from_logits=from_logits)
         elif channels is not None:
             counts[case] = _count_channels(truth, prediction, channels, from_logits=from_logits)
     areas = _Areas(*counts.swapaxes(0, 1))
@@ -119,7 +123,7 @@ def dice(
 
 
 def _read_names(
-    labels: Mapping[int, str] | None, channels: Sequence[str | None] | None
+    labels: Mapping[int, str | None] | None, channels: Sequence[str | None] | None
 ) -> list[str]:
     """Return the names of the classes that are scored."""
     if labels is None and channels is not None:
@@ -129,7 +133,7 @@ def _read_names(
     if channels is None and labels is not None:
         if not _is_map_of_labels(labels):
             raise MetricInputError('labels must map whole numbers to names, as in {1: "liver"}')
-        return list(labels.values())
+        return list(named_labels(labels).values())
     raise MetricInputError(
         'dice needs either labels={1: "liver", ...} for label maps, or channels=["tumor", ...] '
         "for masks with a channel for each class"
@@ -143,10 +147,23 @@ def _is_map_of_labels(labels: object) -> bool:
 
 
 def _count_labels(
-    truth: NDArray[Any], prediction: NDArray[Any], labels: list[int], *, from_logits: bool | None
+    truth: NDArray[Any],
+    prediction: NDArray[Any],
+    names: Mapping[int, str | None],
+    *,
+    from_logits: bool | None,
 ) -> _Areas:
     """Count the pixels of these labels in one case, whose arrays have any shape and dtype."""
     true_map, scores = flatten(truth[np.newaxis], prediction[np.newaxis])
+    labels = list(named_labels(names))
+    # Such a label would count as background, and its site would seem to have no positives.
+    unknown = set(np.unique(true_map).tolist()) - {0, *names}
+    if unknown:
+        raise MetricInputError(
+            f"a true mask has the label {min(unknown)}, which labels does not name; name it, give "
+            f"it the name None to leave it unscored, or set pixels to ignore to {IGNORED_LABEL}"
+        )
+
     if scores.ndim == 2:
         check_labels(true_map, scores.shape[1])
         check_labels(np.array(labels), scores.shape[1], ", because the model has no other scores")
@@ -207,7 +224,7 @@ def _are_decisions(values: NDArray[Any], *, from_logits: bool | None) -> bool:
     if values.dtype.kind != "f":
         return True
     # MONAI keeps labels as floats.
-    return from_logits is None and bool((values == np.rint(values)).all())
+    return from_logits is None and bool((values == np.abs(np.rint(values))).all())
 
 
 def _threshold(scores: NDArray[Any], *, from_logits: bool | None) -> NDArray[np.bool_]:
@@ -225,7 +242,7 @@ def _result_with_false_alarms(name: str, block: Entries) -> ClassResult:
         "cases": cases,
         "not found": cases - detected,
         "cases without it": read_count(block, CASES) - cases,
-        "false alarms": read_count(block, PREDICTED) - detected,
+        FALSE_ALARMS: read_count(block, PREDICTED) - detected,
     }
     return result.model_copy(update={"columns": columns})
 

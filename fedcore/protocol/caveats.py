@@ -63,6 +63,8 @@ class CaveatKind(StrEnum):
     """A worker that only evaluates has personal layers, which nobody has trained."""
     EVALUATED_PART = auto()
     """Such a worker's script has evaluated fewer samples than it has loaded for training."""
+    MISCOUNTED_CASES = auto()
+    """A metric by class has more or fewer cases than the evaluation has samples."""
     SAMPLES_UNDERCOUNTED = auto()
     """A task that has stopped early has reported only the samples that it has seen."""
     STATE_LOST = auto()

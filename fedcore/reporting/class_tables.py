@@ -6,7 +6,8 @@ from collections import defaultdict
 from statistics import fmean
 from typing import TYPE_CHECKING
 
-from fedcore._util.text import metric_value
+from fedcore._util.text import count, metric_value, printable
+from fedcore.metrics.segmentation import FALSE_ALARMS
 from fedcore.reporting.html_page import Table
 from fedcore.reporting.interval_formatting import describe_intervals, with_interval
 from fedcore.spec.main_metric import main_first
@@ -22,6 +23,17 @@ def class_tables(summary: RunSummary) -> list[Table]:
     """Return a table for each such metric of the final model, with a row for each class."""
     names = main_first(summary.metrics_by_class, summary.main_metric)
     return [_table(name, summary.metrics_by_class[name]) for name in names]
+
+
+def describe_class(result: ClassResult) -> str:
+    """Return a class in a few words, such as ``tumor 0.812 (3 false alarms)``."""
+    value = "n/a" if result.value is None else metric_value(result.value)
+    text = f"{printable(result.name)} {value}"
+    # A Dice score does not suffer from them.
+    false_alarms = int(result.columns.get(FALSE_ALARMS, 0))
+    if false_alarms:
+        text += f" ({count(false_alarms, 'false alarm')})"
+    return text
 
 
 def _table(metric: str, results: Sequence[ClassResult]) -> Table:

@@ -70,7 +70,7 @@ SOURCE_PHRASES: dict[str, str] = {
     MetricSource.STRATEGY: "computed by the strategy",
     MetricSource.TEST_SET: "computed on the test set",
     MetricSource.MEAN_OF_TEST_SITES: "averaged over the evaluators' test sets",
-    MetricSource.POOLED: "computed on all workers' validation data together",
+    MetricSource.POOLED: "computed on the workers' validation data together",
     MetricSource.MEAN_OF_SITES: "averaged over the workers' own values",
     MetricSource.ALL_SITES: "from all workers",
 }

@@ -99,6 +99,10 @@ SENTENCES = {
         "the script of {workers} evaluated fewer samples than it loaded for training{values}; to "
         "evaluate all rows, see docs/guides/validation.md"
     ),
+    CaveatKind.MISCOUNTED_CASES: (
+        "the cases of a metric at {workers} are not the evaluated samples{values}; add up all "
+        "batches, give the masks an axis of cases, and pass patients for slices"
+    ),
     CaveatKind.SAMPLES_UNDERCOUNTED: (
         "after stopping early, {workers} reported a Trained.samples below samples(), which gives "
         "that data less weight; count all samples, not only those that were seen"

@@ -139,7 +139,7 @@ def _read_labels(source: object) -> dict[str, object]:
             numbering = {name: number for number, name in enumerate(classes)}
     # fastai's tables list the categories of each column here.
     if numbering is None and isinstance(classes, Mapping):
-        numbering = _read_vocabularies(classes)
+        numbering = _read_vocabularies(classes) or _read_numbered_names(classes)
     # With several targets, or with text, fastai has a list of vocabularies.
     vocab = getattr(source, "vocab", None)
     vocabularies = vocab if isinstance(vocab, Sequence) else [vocab]
@@ -157,6 +157,19 @@ def _read_vocabularies(vocabularies: Mapping[Any, Any]) -> dict[str, int]:
         if hasattr(vocabulary, "o2i"):
             numbering |= {f"{name}:{entry}": number for entry, number in vocabulary.o2i.items()}
     return numbering
+
+
+def _read_numbered_names(classes: Mapping[Any, Any]) -> dict[str, int]:
+    """Return the numbers by name of a dict in either direction; empty if it is no numbering."""
+    if all(isinstance(name, str) for name in classes.values()):
+        classes = {name: number for number, name in classes.items()}
+    is_by_name = all(isinstance(name, str) for name in classes)
+    if not is_by_name or not all(isinstance(number, int) for number in classes.values()):
+        return {}
+    # Other numbers may count the samples of each class, which differ between sites.
+    numbers = sorted(classes.values())
+    is_consecutive = numbers in (list(range(len(numbers))), list(range(1, len(numbers) + 1)))
+    return dict(classes) if is_consecutive else {}
 
 
 def _has_names(agree: Mapping[Any, object]) -> bool:

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fedcore import metrics
-from fedcore.client.metrics import read_evaluation
+from fedcore.client.metrics import find_miscounted, read_evaluation
 from fedcore.metrics.classes import class_results, withhold_rare_classes
 from fedcore.metrics.gain_interval import keeping_samples, paired_difference
 from fedcore.metrics.pooling import ClientMetrics, combine, find_problem
@@ -67,6 +67,7 @@ def test_ignored_pixels_do_not_count_and_nan_fails(options):
 
 
 MAP = np.array([[[0, 1], [2, 2]]])
+BOTH = {1: "a", 2: "b"}
 CHANNELS = np.ones((1, 2, 2, 2))
 
 
@@ -79,22 +80,47 @@ CHANNELS = np.ones((1, 2, 2, 2))
         (MAP, MAP, {"labels": {1: "a", 2: "a"}}, "same name"),
         (MAP, MAP, {"labels": {1: 1}}, "must be a string"),
         (MAP, MAP, {"labels": {}}, "name 1 to 256"),
+        (MAP, MAP, {"labels": {1: "a"}}, "true mask has the label 2"),
+        (255 * MAP.clip(0, 1), MAP, {"labels": {1: "a"}}, "true mask has the label 255"),
+        (MAP.clip(0, 1), 10.0 * MAP - 5, {"labels": {1: "a"}}, "from_logits"),
         (MAP, MAP, {"channels": "ab"}, "must be a list"),
         (MAP, MAP, {"channels": ["a", "b"]}, "0 or 1"),
         (MAP, [*MAP, *MAP], {"labels": {1: "a"}}, "1 true masks and 2"),
-        (MAP, MAP / 3, {"labels": {1: "a"}}, "from_logits"),
-        (MAP, MAP / 3, {"labels": {2: "a"}, "from_logits": False}, "one score"),
-        (MAP, CHANNELS, {"labels": {1: "a"}}, "from 0 to 1"),
+        (MAP, MAP / 3, {"labels": {1: "a", 2: "b"}}, "from_logits"),
+        (MAP, MAP / 3, {"labels": {1: "a", 2: "b"}, "from_logits": False}, "one score"),
+        (MAP, CHANNELS, {"labels": {1: "a", 2: "b"}}, "from 0 to 1"),
         (CHANNELS, CHANNELS / 3, {"channels": ["a", "b"]}, "from_logits"),
         (CHANNELS, CHANNELS, {"channels": ["a"]}, "first axis"),
-        (MAP, MAP, {"labels": {1: "a"}, "patients": [1, 2]}, "2 IDs"),
-        (MAP, MAP, {"labels": {1: "a"}, "patients": [None]}, "missing"),
-        (MAP, MAP, {"labels": {1: "a"}, "patients": "a"}, "one string"),
+        (MAP, MAP, {"labels": BOTH, "patients": [1, 2]}, "2 IDs"),
+        (MAP, MAP, {"labels": BOTH, "patients": [None]}, "missing"),
+        (MAP, MAP, {"labels": BOTH, "patients": "a"}, "one string"),
     ],
 )
 def test_dice_guesses_nothing(true, predicted, options, message):
     with pytest.raises(metrics.MetricInputError, match=message):
         metrics.dice(true, predicted, **options)
+
+
+def test_a_label_is_left_out_only_on_request():
+    assert metrics.dice(MAP, MAP.clip(0, 1) * 2, labels={1: None, 2: "b"}).value() == 0.8
+
+
+def test_sites_that_number_their_classes_differently_are_not_added():
+    first = metrics.dice(MAP, MAP, labels={1: "a", 2: "b"})
+    assert (first + metrics.dice(MAP, MAP, labels={2: "b", 1: "a"})).value() == 1
+    with pytest.raises(metrics.MetricInputError, match="cannot add"):
+        first + metrics.dice(MAP, MAP, labels={2: "a", 1: "b"})
+
+
+@pytest.mark.parametrize(
+    ("samples", "patients", "miscounted"),
+    [(12, None, []), (24, None, ["dice"]), (3, None, ["dice"]), (3, np.arange(12) // 4, [])],
+    ids=["all", "the last batch", "rows of an image", "slices of known patients"],
+)
+def test_cases_that_are_not_the_samples_are_noticed(samples, patients, miscounted):
+    statistic = metrics.by_class(np.ones((12, 1)), ["a"], patients=patients)
+    evaluated = Evaluated(samples, {"dice": statistic, "loss": metrics.mean([1.0])})
+    assert list(find_miscounted(evaluated)) == miscounted
 
 
 def test_infinite_values_are_counted_and_choose_no_model():

@@ -183,3 +183,21 @@ def test_any_number_of_classes_fits_into_a_report_but_not_any_number_of_metrics(
     assert find_problem(UpdateReport(base="", statistics={"map": text})) == ""
     many = dict.fromkeys("abcdefg", text)
     assert "report fewer" in find_problem(UpdateReport(base="", statistics=many))
+
+
+def test_detections_of_another_class_are_left_out_only_on_request():
+    other = FOUND | {"labels": [7]}
+    with pytest.raises(MetricInputError, match="detection has the label 7"):
+        mean_average_precision([NODULE], [other], labels=LABELS)
+    statistic = mean_average_precision([NODULE, other], [FOUND, other], labels=LABELS | {7: None})
+    assert (statistic.value(), len(statistic.names)) == (1, len(LABELS))
+
+
+@pytest.mark.torch
+@pytest.mark.parametrize("name", ["XYWH", "CXCYWH"])
+def test_boxes_that_declare_another_format_are_refused(name):
+    from torchvision.tv_tensors import BoundingBoxes
+
+    boxes = BoundingBoxes([[4, 4, 8, 8]], format=name, canvas_size=(20, 20))
+    with pytest.raises(MetricInputError, match=f"format {name}"):
+        mean_average_precision([NODULE | {"boxes": boxes}], [FOUND], labels=LABELS)

@@ -77,6 +77,22 @@ def test_a_model_that_misses_a_lesion_is_not_the_best(tmp_path, options):
     assert "  Classes hd95: liver 7.000, tumor 17.000" in final_lines(summary, [])
 
 
+class Alarmist(Site):
+    """Finds a tumor in every case, although only half have one. It evaluates 12 of 20 samples."""
+
+    def evaluate(self, weights):
+        true = np.tile([[1, 1], [0, 0]], (6, 1))
+        return Evaluated(20, {"dice": metrics.dice(true, true * 0 + 1, labels={1: "tumor"})})
+
+
+@pytest.mark.slow
+def test_a_perfect_score_shows_its_false_alarms_and_its_missing_cases(tmp_path):
+    summary = run(tmp_path, 1, {"task.entrypoint": f"{__name__}:Alarmist"})
+    assert "  Classes dice: tumor 1.000 (18 false alarms)" in final_lines(summary, [])
+    [caveat] = describe_caveats(summary)
+    assert "dice: 12 cases, 20 samples" in caveat
+
+
 @pytest.mark.slow
 def test_a_site_without_a_class_causes_no_warning(tmp_path):
     summary = run(tmp_path, 1, {})

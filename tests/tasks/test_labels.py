@@ -22,6 +22,8 @@ def hashes(*sources, agree=None):
     [
         Holder(class_to_idx={"dog": np.int64(1), "cat": np.int64(0)}, classes=["dog"]),
         Holder(classes=("cat", "dog")),
+        Holder(classes={"dog": 1, "cat": 0}),
+        Holder(classes={0: "cat", 1: "dog"}),
         Holder(loader=Holder(dataset=Holder(dataset=PETS))),
         Holder(dataset=Holder(datasets=[PETS, PETS, PETS])),
     ],
@@ -34,7 +36,9 @@ def test_a_model_has_its_labels_in_its_config():
     assert list(hashes(Holder(module=Holder(config=Holder(label2id={"no": 0}))))) == ["label2id"]
 
 
-@pytest.mark.parametrize("classes", [[0, 2], ["cat", "cat", "dog"], np.arange(3), 3, [], None])
+@pytest.mark.parametrize(
+    "classes", [[0, 2], ["cat", "cat", "dog"], np.arange(3), 3, [], None, {"cat": 120, "dog": 30}]
+)
 def test_classes_that_are_no_numbering_are_not_compared(classes):
     assert hashes(Holder(classes=classes)) == {}
 

@@ -22,6 +22,7 @@ from fedcore.protocol.run_files import (
     UPDATES,
 )
 from fedcore.reporting.advice import describe_best_coverage, describe_speed
+from fedcore.reporting.class_tables import describe_class
 from fedcore.reporting.interval_formatting import limits
 from fedcore.reporting.results_by_site import SiteResults
 from fedcore.reporting.shared_phrases import describe_phase, metric_source
@@ -329,10 +330,7 @@ def _classes(summary: RunSummary) -> list[str]:
     """Return a line for each of the first metrics that are reported by class."""
     lines = []
     for name in main_first(summary.metrics_by_class, summary.main_metric)[:_FEW]:
-        parts = []
-        for result in summary.metrics_by_class[name]:
-            value = "n/a" if result.value is None else metric_value(result.value)
-            parts.append(f"{printable(result.name)} {value}")
+        parts = [describe_class(result) for result in summary.metrics_by_class[name]]
         lines.append(f"  Classes {printable(name)}: {first_names(parts, _MAX_CLASSES)}")
     return lines
 

@@ -129,7 +129,7 @@ def test_the_main_metric_is_first_with_its_best_round_and_each_metric_has_its_so
     assert " s · roc_auc 0.635 · loss 0.500 · test_loss 2e-05 · " in lines[0]
     assert lines[1:3] == [
         (
-            "  Metrics roc_auc: computed on all workers' validation data together · loss: averaged "
+            "  Metrics roc_auc: computed on the workers' validation data together · loss: averaged "
             "over the workers' own values · test_loss: computed on the test set · validated on "
             "10 simulated clients"
         ),

@@ -16,6 +16,9 @@ from torch.utils.data import DataLoader
 import fedcore
 from fedcore.metrics import mean_average_precision
 
+# The model also has outputs for the numbers that LABELS skips. None leaves them out of the mAP.
+SCORED = dict.fromkeys(range(max(LABELS))) | LABELS
+
 
 def load_data(folder):
     """Return the training and the validation images."""
@@ -55,7 +58,7 @@ def main(args):
             detections += model([image.to(device)])
             targets.append(target)
             patients.append(patient)
-        statistic = mean_average_precision(targets, detections, labels=LABELS, patients=patients)
+        statistic = mean_average_precision(targets, detections, labels=SCORED, patients=patients)
         return {"samples": len(targets), "map": statistic}
 
     # Alone, this is range(args.epochs). In a job, the workers' models are averaged between rounds,
