@@ -33,11 +33,14 @@ def make_model():
         backbone.append(nn.ReLU())
     backbone.out_channels = width
     classes = max(LABELS) + 1
+    head = FCOSHead(width, num_anchors=1, num_classes=classes, num_convs=1)
+    # The sides of a box go through a ReLU. From torchvision's bias of 0, one may never learn.
+    nn.init.ones_(head.regression_head.bbox_reg.bias)
     return FCOS(
         backbone,
         num_classes=classes,
         min_size=SIZE,
         max_size=2 * SIZE,
         anchor_generator=AnchorGenerator(sizes=((stride,),), aspect_ratios=((1.0,),)),
-        head=FCOSHead(width, num_anchors=1, num_classes=classes, num_convs=1),
+        head=head,
     )
