@@ -5,13 +5,11 @@ The limit covers the page cache too, and there is no swap. Creating the group ne
 
 from __future__ import annotations
 
-import os
 import shutil
 import tempfile
 import threading
 import time
-from contextlib import closing, contextmanager, suppress
-from pathlib import Path
+from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -19,15 +17,15 @@ from safetensors import safe_open
 
 from bench.harness.checkouts import using_checkout
 from bench.harness.job import ROOT, SECURE, echo_job, start_coordinator, start_workers
+from bench.harness.memory_limit import limiting_memory
 from bench.memory.noisy_task import draw_change, draw_model, samples_of
 from fedcore._util.files.fingerprint import hash_file
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from pathlib import Path
 
 ROUNDS = 2
 _TASK = "bench.memory.noisy_task:NoisyTask"
-_CGROUPS = Path("/sys/fs/cgroup")
 KINDS: dict[str, dict[str, Any]] = {
     "plain": {},
     "masked": SECURE,
@@ -41,7 +39,7 @@ def measure_large_model(
     kind: str, workers: int, megabytes: float, limit_mb: int, checkout: Path | None
 ) -> dict[str, Any]:
     """Return the memory, disk space and time of the job, and compare it with another checkout's."""
-    with using_checkout(ROOT), _limiting_memory(limit_mb) as launcher:
+    with using_checkout(ROOT), limiting_memory(limit_mb) as launcher:
         figures = _run(kind, workers, megabytes, launcher)
     result = {"kind": kind, "workers": workers, "mb": megabytes, "limit_mb": limit_mb, **figures}
     if checkout is None:
@@ -91,26 +89,6 @@ def _require_mean(model: Path, workers: int, megabytes: float) -> None:
             expected = initial + np.resize(total_change, initial.size)
             if not np.allclose(file.get_tensor(name), expected, rtol=0, atol=1e-7):
                 raise SystemExit(f"{name} is not the mean of the workers' weights")
-
-
-@contextmanager
-def _limiting_memory(megabytes: int) -> Iterator[list[str]]:
-    """Create a control group, and yield the words that run a command in it; none for 0 MB."""
-    if not megabytes:
-        yield []
-        return
-    name = f"fedcore-bench-{os.getpid()}"
-    if (_CGROUPS / "cgroup.controllers").exists():
-        group, limit_file = _CGROUPS / name, "memory.max"
-    else:
-        group, limit_file = _CGROUPS / "memory" / name, "memory.limit_in_bytes"
-    group.mkdir()
-    try:
-        (group / limit_file).write_text(str(megabytes * 10**6), "ascii")
-        yield ["sh", "-c", f'echo $$ > {group}/cgroup.procs && exec "$@"', "sh"]
-    finally:
-        with suppress(OSError):
-            group.rmdir()
 
 
 class _DiskWatch:
