@@ -58,8 +58,8 @@ def echo_job(workers: int, megabytes: float, rounds: int, entrypoint: str = ECHO
 
 
 @contextlib.contextmanager
-def temporary_folder() -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(prefix="fedcore-bench-") as name:
+def temporary_folder(parent: Path | None = None) -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(prefix="fedcore-bench-", dir=parent) as name:
         yield Path(name)
 
 
@@ -133,6 +133,17 @@ class CoordinatorProcess:
                 if all(getattr(event, key) == value for key, value in values.items()):
                     return event
             self._read(kind.__name__, deadline)
+
+    def poll(self, seconds: float) -> Event | None:
+        """Return and keep the next event, or return None if none comes within these seconds."""
+        if not self._unread and select.select([self.events_fd], [], [], seconds)[0]:
+            self._read("the end of the measurement", time.monotonic())
+        if not self._unread:
+            return None
+        event = parse_event(self._unread.pop(0))
+        assert event is not None
+        self.events.append(event)
+        return event
 
     def finish(self) -> None:
         """Wait until the job has succeeded."""
@@ -214,20 +225,26 @@ class CoordinatorProcess:
 
 @contextlib.contextmanager
 def start_coordinator(
-    spec: dict[str, Any], certificate: RunCredentials | None = None, *, launcher: Sequence[str] = ()
+    spec: dict[str, Any],
+    certificate: RunCredentials | None = None,
+    *,
+    launcher: Sequence[str] = (),
+    host: str = "127.0.0.1",
+    volume: Path | None = None,
 ) -> Iterator[CoordinatorProcess]:
     """Run a coordinator on a free port inside a ``with`` block.
 
-    The words of ``launcher`` precede its command.
+    The words of ``launcher`` precede its command. Its run directory is on ``volume``, or in the
+    system's temporary folder.
     """
-    with temporary_folder() as run_dir, contextlib.ExitStack() as stack:
+    with temporary_folder(volume) as run_dir, contextlib.ExitStack() as stack:
         credentials = RunCredentials(run_dir)
         credentials.make_key()
         job_file = write_job(run_dir / "bench.yaml", spec)
         options = [
             f"--job={job_file}",
             f"--run-dir={run_dir}",
-            "--host=127.0.0.1",
+            f"--host={host}",
             "--port=0",
             "--metrics-port=0",
             f"--token-key={credentials.token_key}",

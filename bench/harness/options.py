@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterable
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import typer
 
@@ -23,6 +23,15 @@ OtherCheckout = Annotated[
     Path | None,
     typer.Option(exists=True, file_okay=False, help="Compare with another checkout of FedCore."),
 ]
+Sites = Annotated[int, typer.Option(min=1, max=250, help="Number of sites, each with one worker.")]
+JobKind = Annotated[
+    Literal["plain", "masked", "compressed", "fedadam"],
+    typer.Argument(help="The options of the job."),
+]
+LinkMbit = Annotated[float, typer.Option(min=0.01, help="Mbit/s of each site's link.")]
+RoundTripMs = Annotated[float, typer.Option(min=1, help="Round-trip time of the links.")]
+TrainSeconds = Annotated[float, typer.Option(min=0, help="Seconds of training in each round.")]
+TimeoutSeconds = Annotated[int, typer.Option(min=1, help="Give up if one run takes longer.")]
 HeartFolder = Annotated[
     Path,
     typer.Argument(

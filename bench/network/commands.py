@@ -6,13 +6,20 @@ import typer
 
 from bench.harness.figures import report
 from bench.harness.options import (
+    JobKind,
+    LinkMbit,
     MaskedWorkers,
     Megabytes,
+    OtherCheckout,
     Repeats,
     Rounds,
+    RoundTripMs,
     Secure,
     Seeds,
+    Sites,
+    TimeoutSeconds,
     Tls,
+    TrainSeconds,
     Workers,
 )
 
@@ -55,7 +62,7 @@ def latency(
     *,
     workers: MaskedWorkers = 4,
     mb: Megabytes = 0.01,
-    round_trip_ms: Annotated[float, typer.Option(min=1, help="Round-trip time of the links.")] = 50,
+    round_trip_ms: RoundTripMs = 50,
     secure: Secure = True,
     rounds: Rounds = 8,
     repeats: Repeats = 3,
@@ -80,6 +87,65 @@ def slow_link(
     from bench.network.slow_link import measure_slow_link
 
     report(measure_slow_link(model, mb, rounds))
+
+
+@app.command()
+def network(
+    *,
+    mb: Megabytes = 20,
+    mbit: LinkMbit = 100,
+    rtt_ms: RoundTripMs = 80,
+    loss_percent: Annotated[
+        float, typer.Option(min=0, max=50, help="Lost packets, in each direction.")
+    ] = 0.1,
+    congestion_control: Annotated[
+        str, typer.Option(help="The default of the route. A process may ask for another.")
+    ] = "cubic",
+    streams: Annotated[
+        int, typer.Option(min=0, help="Also time one plain TCP stream, and so many; 0 for neither.")
+    ] = 8,
+    rounds: Rounds = 2,
+    repeats: Repeats = 3,
+    checkout: OtherCheckout = None,
+    timeout_s: TimeoutSeconds = 1200,
+) -> None:
+    """Measure download and upload over a long link that loses packets. Needs root."""
+    from bench.emulation.comparison import Comparison
+    from bench.emulation.link_carrier import LinkShape
+    from bench.network.throughput import measure_throughput
+
+    link = LinkShape(down_mbit=mbit, up_mbit=mbit, rtt_ms=rtt_ms, loss_percent=loss_percent)
+    comparison = Comparison(checkout, repeats, timeout_s)
+    report(measure_throughput(mb, link, congestion_control, streams, rounds, comparison))
+
+
+@app.command()
+def many_sites(
+    kind: JobKind = "plain",
+    *,
+    sites: Sites = 16,
+    mb: Megabytes = 4,
+    down_mbit: LinkMbit = 4,
+    up_mbit: LinkMbit = 4,
+    shared_mbit: Annotated[
+        float, typer.Option(min=0, help="Mbit/s of the coordinator's own line; 0 sets no limit.")
+    ] = 0,
+    rtt_ms: RoundTripMs = 80,
+    train_s: TrainSeconds = 10,
+    rounds: Rounds = 2,
+    repeats: Repeats = 3,
+    checkout: OtherCheckout = None,
+    timeout_s: TimeoutSeconds = 1200,
+) -> None:
+    """Compare a round of many sites with what their slow links allow. Needs root."""
+    from bench.emulation.comparison import Comparison
+    from bench.emulation.link_carrier import LinkShape
+    from bench.emulation.workload import Workload
+    from bench.network.many_sites import measure_many_sites
+
+    workload = Workload(kind=kind, sites=sites, mb=mb, train_s=train_s, rounds=rounds)
+    link = LinkShape(down_mbit=down_mbit, up_mbit=up_mbit, rtt_ms=rtt_ms, shared_mbit=shared_mbit)
+    report(measure_many_sites(workload, link, Comparison(checkout, repeats, timeout_s)))
 
 
 @app.command()

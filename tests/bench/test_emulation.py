@@ -1,0 +1,69 @@
+"""The benchmarks over emulated links and disks run, and their emulation slows them down.
+
+A busy machine only makes them slower, so no test has an upper bound on a time.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from bench.emulation.long_links import LINKS_NEED
+from bench.emulation.namespaces import Needs, find_lack
+from support.limits import HANG_SECONDS
+from support.programs import leave_out
+
+pytestmark = pytest.mark.linux
+
+ROOT = Path(__file__).parents[2]
+ONCE = ["--rounds", 1, "--repeats", 1]
+
+
+def bench(*arguments, needs):
+    if lack := find_lack(*needs):
+        leave_out(lack)
+    if subprocess.run(["unshare", "--net", "--mount", "true"]).returncode:
+        leave_out("this machine allows no new namespaces")
+    # The benchmark's own limit comes first, so that it cleans up after a hang.
+    words = [*arguments, *ONCE, "--timeout-s", HANG_SECONDS // 2]
+    done = subprocess.run(
+        [sys.executable, "-m", "bench", *map(str, words)],
+        capture_output=True,
+        text=True,
+        cwd=ROOT,
+        timeout=HANG_SECONDS,
+    )
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
+
+
+def test_a_user_is_told_to_be_root(monkeypatch):
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    assert "run it as root" in find_lack(LINKS_NEED)
+
+
+def test_a_missing_device_is_named(monkeypatch, tmp_path):
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    assert f"cannot open {tmp_path}/tun" in find_lack(Needs(f"{tmp_path}/tun", programs=()))
+
+
+@pytest.mark.long
+def test_no_transfer_is_faster_than_its_link():
+    link = ["--mbit", 10, "--rtt-ms", 10, "--loss-percent", 1]
+    found = bench("network", "--mb", 0.5, *link, "--streams", 2, needs=[LINKS_NEED])
+    for name in ("download_mbit", "upload_mbit", "tcp_1_mbit", "tcp_2_mbit"):
+        assert 0 < found[name] < 10
+
+
+@pytest.mark.long
+def test_many_sites_take_longer_than_the_limit_of_their_links():
+    job = ["--sites", 2, "--mb", 0.2, "--train-s", 0.2]
+    found = bench("many-sites", *job, "--checkout", ROOT, needs=[LINKS_NEED])
+    assert found["ratio"] > 1
+    assert found["control"]["ratio"] > 1
+    assert found["versus_control"]["round_s"] > 0
