@@ -3,6 +3,7 @@
 import typer
 
 from bench.analyses.commands import app as analyses
+from bench.disks.commands import app as disks
 from bench.evaluation.commands import app as evaluation
 from bench.experiments.commands import app as experiments
 from bench.federation.commands import app as federation
@@ -20,6 +21,7 @@ _PANELS = {
     "Slow workers": stragglers,
     "Failures": outages,
     "Network": network,
+    "Disks": disks,
     "Memory": memory,
     "Privacy": privacy,
     "Simulation": simulation,

@@ -135,14 +135,15 @@ class CoordinatorProcess:
             self._read(kind.__name__, deadline)
 
     def poll(self, seconds: float) -> Event | None:
-        """Return and keep the next event, or return None if none comes within these seconds."""
+        """Return and keep the next event, or return None after at most these seconds."""
         if not self._unread and select.select([self.events_fd], [], [], seconds)[0]:
             self._read("the end of the measurement", time.monotonic())
         if not self._unread:
             return None
         event = parse_event(self._unread.pop(0))
-        assert event is not None
-        self.events.append(event)
+        # Another checkout may write events that this one does not know.
+        if event is not None:
+            self.events.append(event)
         return event
 
     def finish(self) -> None:

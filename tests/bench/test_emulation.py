@@ -15,6 +15,7 @@ import pytest
 
 from bench.emulation.long_links import LINKS_NEED
 from bench.emulation.namespaces import Needs, find_lack
+from bench.emulation.slow_disk import DISKS_NEED
 from support.limits import HANG_SECONDS
 from support.programs import leave_out
 
@@ -67,3 +68,29 @@ def test_many_sites_take_longer_than_the_limit_of_their_links():
     assert found["ratio"] > 1
     assert found["control"]["ratio"] > 1
     assert found["versus_control"]["round_s"] > 0
+
+
+@pytest.mark.long
+def test_a_commit_takes_as_long_as_the_disk_needs_for_the_model():
+    memory = [] if os.access("/sys/fs/cgroup", os.W_OK) else ["--limit-mb", 0]
+    found = bench("disk", "--workers", 2, "--mb", 4, "--rate", 10, *memory, needs=[DISKS_NEED])
+    assert found["written_models"] >= 1
+    assert found["round_s"] > 0.8 * 4 / 10
+
+
+@pytest.mark.long
+@pytest.mark.torch
+def test_the_phases_of_a_timeline_add_up_to_its_round():
+    job = ["--sites", 1, "--mb", 1, "--train-s", 1, "--evaluate-s", 0.2, "--limit-mb", 0]
+    found = bench("timeline", *job, needs=[DISKS_NEED, LINKS_NEED])
+    idle_phases = [
+        "download_and_load_s",
+        "between_steps_s",
+        "save_and_upload_s",
+        "wait_for_others_s",
+        "sum_and_commit_s",
+    ]
+    assert sum(found[name] for name in idle_phases) == pytest.approx(found["idle_s"], abs=0.001)
+    assert found["steps_s"] >= 1
+    assert found["evaluation_s"] >= 0.2
+    assert found["site_written_models"] >= 2, "AdamW's state alone is two models"

@@ -1,0 +1,1 @@
+"""Rounds with slow disks."""
