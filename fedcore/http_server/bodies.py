@@ -12,7 +12,7 @@ from fedcore.http_server.errors import HttpError, IncompleteBodyError, StalledEr
 from fedcore.http_server.limits import TimeBudget
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Mapping
+    from collections.abc import AsyncIterator, Callable, Mapping
 
 _CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 _WRITE_BYTES = 64 * 1024
@@ -143,15 +143,22 @@ class RequestBody:
         return self._connection.take_unread_at_close()
 
 
-async def write_body(response: web.StreamResponse, data: bytes | memoryview) -> None:
-    """Send a part of a response's body.
+async def write_body(
+    response: web.StreamResponse,
+    data: bytes | memoryview,
+    on_sent: Callable[[int], None] | None = None,
+) -> None:
+    """Send a part of a response's body, and tell ``on_sent`` the bytes of each write.
 
     Raise ConnectionError if the client has disconnected, or reads too slowly.
     """
     view = memoryview(data)
     for start in range(0, len(view), _WRITE_BYTES):
         # A copy, so that the caller can reuse its buffer.
-        await response.write(bytes(view[start : start + _WRITE_BYTES]))
+        piece = bytes(view[start : start + _WRITE_BYTES])
+        await response.write(piece)
+        if on_sent is not None:
+            on_sent(len(piece))
 
 
 async def send_response(

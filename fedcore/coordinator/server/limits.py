@@ -7,16 +7,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from fedcore.http_server.errors import HttpError
 from fedcore.http_server.limits import HttpLimits
-from fedcore.protocol.messages import INLINE_LIMIT_BYTES, MAX_STATISTICS_BYTES
+from fedcore.protocol.messages import (
+    INLINE_LIMIT_BYTES,
+    MAX_STATISTICS_BYTES,
+    SLOWEST_BYTES_PER_SECOND,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Callable
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,9 +41,11 @@ class Limits(HttpLimits):
     Each takes several times the model's size in memory.
     """
     upload_slots: int = 8
-    """Concurrent uploads. More gain nothing on a fast network, and a waiting upload takes almost no
-    memory."""
+    """Concurrent uploads, unless slow links leave room for more. More gain nothing on a fast
+    network, and a waiting upload takes almost no memory."""
     download_slots: int = 8
+    extra_slots: int = 56
+    """How many more uploads, and downloads, may run on slow links. Each takes about 1 MB."""
     queue_seconds: float = 60.0
     """Maximum wait for a slot, after which the client is asked to retry."""
 
@@ -52,10 +59,22 @@ class Limits(HttpLimits):
 
 
 _WAITING_PER_WORKER = 8
+_SAFE_BYTES_PER_SECOND = 2 * SLOWEST_BYTES_PER_SECOND
+"""Transfers are added only while each would stay above this, even if all shared one link."""
+_FAST_BYTES_PER_SECOND = 100e6
+"""At this rate, the limit is the coordinator rather than the links."""
+_BUFFERED_BYTES = 384 * 1024
+"""So much of each transfer may have gone into a socket's buffer rather than over the link."""
+_MIN_MEASURING_SECONDS = 0.5
+_MAX_MEASURING_SECONDS = 10.0
+"""After this, the rate is measured afresh, because links change."""
 
 
 class FairSemaphore:
     """Limits concurrent transfers to one per worker, and serves workers round-robin.
+
+    It measures the rate of all transfers together, and lends extra slots as far as that rate is
+    enough for all. An extra slot ends with its transfer.
 
     Parameters
     ----------
@@ -63,10 +82,24 @@ class FairSemaphore:
         Number of slots.
     queue_seconds : float
         Maximum wait for a slot.
+    extra : int, default 0
+        Maximum number of extra slots.
+    clock : callable () -> float, default time.monotonic
     """
 
-    def __init__(self, count: int, queue_seconds: float) -> None:
-        self._free = count
+    def __init__(
+        self,
+        count: int,
+        queue_seconds: float,
+        extra: int = 0,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._count = count
+        self._max_count = count + extra
+        self._clock = clock
+        self._measured_since = 0.0
+        self._measured_bytes = 0
+        """What has certainly gone over the links since then. It is negative at first."""
         self._queue_seconds = queue_seconds
         self._holding: set[str] = set()
         self._waiting: dict[str, deque[asyncio.Future[None]]] = {}
@@ -74,9 +107,29 @@ class FairSemaphore:
         already hold one have to wait."""
 
     @property
+    def _free(self) -> int:
+        return max(self._count - len(self._holding), 0)
+
+    @property
     def full(self) -> bool:
         """Whether all slots are taken."""
         return not self._free
+
+    def note_progress(self, size_bytes: int) -> None:
+        """Count bytes that a transfer has moved, and lend extra slots if the rate allows it."""
+        self._measured_bytes += size_bytes
+        seconds = self._clock() - self._measured_since
+        if seconds < _MIN_MEASURING_SECONDS:
+            return
+        rate = self._measured_bytes / seconds
+        if rate < _FAST_BYTES_PER_SECOND:
+            self._grant(up_to=min(int(rate / _SAFE_BYTES_PER_SECOND), self._max_count))
+        if seconds > _MAX_MEASURING_SECONDS:
+            self._restart_measuring()
+
+    def _restart_measuring(self) -> None:
+        self._measured_since = self._clock()
+        self._measured_bytes = -_BUFFERED_BYTES * len(self._holding)
 
     @contextlib.asynccontextmanager
     async def taken(self, worker: str) -> AsyncIterator[None]:
@@ -118,16 +171,21 @@ class FairSemaphore:
             raise
 
     def _take(self, worker: str) -> None:
-        self._free -= 1
+        if not self._holding:
+            self._restart_measuring()
         self._holding.add(worker)
+        self._measured_bytes -= _BUFFERED_BYTES
 
     def _give_back(self, worker: str) -> None:
         """Free a worker's slot, and grant the free slots to those who are next in turn."""
-        self._free += 1
         self._holding.remove(worker)
         if worker in self._waiting:
             self._waiting[worker] = self._waiting.pop(worker)  # to the end of the queue
-        while self._free:
+        self._grant(up_to=self._count)
+
+    def _grant(self, up_to: int) -> None:
+        """Give slots to those who are next in turn, until so many transfers run."""
+        while len(self._holding) < up_to:
             next_worker = self._next_in_turn()
             if next_worker is None:
                 return

@@ -44,7 +44,7 @@ from fedcore.protocol.messages import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
+    from collections.abc import AsyncIterator, Callable, Iterator
 
     from fedcore.coordinator.server.application import Application, ModelFile
     from fedcore.coordinator.server.limits import Limits
@@ -96,8 +96,12 @@ class TransferEndpoint:
 
     def __init__(self, app: Application, limits: Limits) -> None:
         self._app = app
-        self._upload_slots = FairSemaphore(limits.upload_slots, limits.queue_seconds)
-        self._download_slots = FairSemaphore(limits.download_slots, limits.queue_seconds)
+        self._upload_slots = FairSemaphore(
+            limits.upload_slots, limits.queue_seconds, limits.extra_slots
+        )
+        self._download_slots = FairSemaphore(
+            limits.download_slots, limits.queue_seconds, limits.extra_slots
+        )
         self._newest_connections: dict[str, ClientConnection] = {}
         """For each worker, the connection of its newest upload, which may still wait for a slot."""
         self._request_ended: dict[str, asyncio.Event] = {}
@@ -208,7 +212,7 @@ class TransferEndpoint:
     async def _receive(self, body: RequestBody, sink: _BodySink) -> None:
         """Receive a body. If that fails, pause or discard its upload."""
         try:
-            await sink.receive(body)
+            await sink.receive(body, self._upload_slots.note_progress)
         except BodyRefusedError:
             refusal = self._app.discard_upload(sink.incoming)
             assert refusal is not None
@@ -290,7 +294,8 @@ class TransferEndpoint:
             read_bytes = await asyncio.to_thread(os.preadv, descriptor, [piece], offset)
             if read_bytes < len(piece):
                 raise OSError(f"{model.path} has become shorter")
-            await write_body(response, piece)
+            await write_body(response, piece, self._download_slots.note_progress)
+        connection_of(request).check_link(stop - start)
         await response.write_eof()
         self._app.sent(stop - start)
         return response
@@ -375,8 +380,8 @@ class _BodySink:
         """The checksum of the body; empty for a resumable upload."""
         return "" if self.resumable else self._checksum.hexdigest()
 
-    async def receive(self, body: RequestBody) -> None:
-        """Read a body, and check and store it piece by piece.
+    async def receive(self, body: RequestBody, on_read: Callable[[int], None]) -> None:
+        """Read a body, and check and store it piece by piece. Tell ``on_read`` each read's bytes.
 
         Raises
         ------
@@ -396,6 +401,7 @@ class _BodySink:
                     chunk = await body.read(len(piece) - filled)
                     piece[filled : filled + len(chunk)] = chunk
                     filled += len(chunk)
+                    on_read(len(chunk))
             except BodyInterruptedError:
                 if self.resumable:
                     await asyncio.to_thread(self._write, piece[:filled])

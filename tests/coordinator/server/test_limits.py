@@ -7,6 +7,7 @@ import pytest
 
 from fedcore.coordinator.server.limits import FairSemaphore
 from fedcore.http_server.errors import HttpError
+from fedcore.protocol.messages import SLOWEST_BYTES_PER_SECOND
 from support.limits import HANG_SECONDS
 
 
@@ -126,3 +127,45 @@ async def test_a_session_that_waits_often_enough_is_told_at_once(queue):
     async with AsyncExitStack() as stack:
         with pytest.raises(HttpError, match="too many requests from this worker"):
             await stack.enter_async_context(queue.slots.taken("b"))
+
+
+async def count_transfers(workers, own_rate, shared_rate, buffered_bytes):
+    """Return how many transfers run after each tenth of 30 seconds, on links of these rates."""
+    now = 0.0
+    queue = Queue(8)
+    queue.slots = FairSemaphore(8, 60, extra=56, clock=lambda: now)
+    tasks = [queue.ask(f"worker-{index}") for index in range(workers)]
+    counts = [0]
+    for tick in range(1, 301):
+        await queue.settle()
+        running = len(queue.order)
+        now = tick / 10
+        # A new transfer first fills its socket's buffer.
+        burst = (running - counts[-1]) * buffered_bytes
+        queue.slots.note_progress(burst + int(min(running * own_rate, shared_rate) / 10))
+        counts.append(running)
+    # The extra slots end with their transfers.
+    waiting = workers - counts[-1]
+    for task in queue.places[8:]:
+        await queue.end(task)
+    assert (len(queue.slots._holding), len(queue.slots._waiting)) == (8, waiting)
+    for task in tasks:
+        await queue.end(task)
+    return counts
+
+
+@pytest.mark.parametrize("buffered_bytes", [0, 300_000])
+def test_sites_with_slow_links_of_their_own_need_not_wait(buffered_bytes):
+    counts = asyncio.run(count_transfers(16, 500e3, 1e9, buffered_bytes))
+    assert counts[25] == 16
+    assert asyncio.run(count_transfers(100, 5e6, 90e6, buffered_bytes))[-1] == 64
+
+
+@pytest.mark.parametrize("shared_rate", [0.6e6, 1e6, 2e6, 5e6])
+def test_a_shared_link_gets_only_as_many_transfers_as_it_can_carry(shared_rate):
+    counts = asyncio.run(count_transfers(100, 1e9, shared_rate, 300_000))
+    assert max(counts) <= max(8, shared_rate / (2 * SLOWEST_BYTES_PER_SECOND))
+
+
+def test_a_fast_network_gets_no_extra_transfers():
+    assert max(asyncio.run(count_transfers(100, 1e9, 1e9, 0))) == 8
