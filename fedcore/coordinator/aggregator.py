@@ -148,6 +148,17 @@ class Aggregator:
         assert self._plan is not None
         return self._plan
 
+    @property
+    def layout(self) -> Layout:
+        """The layout of the global model. There is none before the first `begin`."""
+        assert self._stored is not None
+        return self._stored.checked.layout
+
+    @property
+    def is_adding(self) -> bool:
+        """Whether updates are being added, after which their uploads are released."""
+        return self._adding is not None and not self._adding.done()
+
     async def adopt(self, source: Upload | None, state: Mapping[str, Any]) -> CheckpointResult:
         """Store an upload as the initial global model, and start the first round from it.
 

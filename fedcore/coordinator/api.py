@@ -486,9 +486,12 @@ class Api:
         if could_be_compressed and not identity.compression:
             runtime.transfers.uncompressed.add(Uncompressed.WORKER)
 
+        # The spool provides memory or a file for the decoded body.
+        stored_bytes = reply_format.decoded_bytes(size_bytes)
+        if identity.round != _INITIAL_ROUND and runtime.must_hold_back_upload(stored_bytes):
+            return _busy("the disk has no room until earlier updates have been added")
         try:
-            # The spool provides memory or a file for the decoded body.
-            file = runtime.spool.take(reply_format.decoded_bytes(size_bytes))
+            file = runtime.spool.take(stored_bytes)
         except OSError as error:
             return _spool_full(error)
         # Only an upload with a digest can be resumed.
@@ -792,5 +795,9 @@ def _refusal(status: int, result: str, reason: str) -> UploadRefusal:
 
 
 def _spool_full(error: OSError) -> UploadRefusal:
-    reply = UploadReply(result="busy", reason=f"cannot store the upload: {error}")
+    return _busy(f"cannot store the upload: {error}")
+
+
+def _busy(reason: str) -> UploadRefusal:
+    reply = UploadReply(result="busy", reason=reason)
     return UploadRefusal(HTTPStatus.SERVICE_UNAVAILABLE, reply, retry_after_seconds=_BUSY_SECONDS)

@@ -19,7 +19,7 @@ from fedcore.coordinator.aggregator import Aggregator, CheckpointResult
 from fedcore.coordinator.assembly import model_selection, workers_with_state
 from fedcore.coordinator.errors import StrategyFailedError
 from fedcore.coordinator.input_files import copy_with_layout, merge_layouts
-from fedcore.coordinator.storage.room import Room, check_room
+from fedcore.coordinator.storage.room import Room, check_room, estimate_disk
 from fedcore.coordinator.storage.spool import PartialUploads, PendingUploads, SpoolFile
 from fedcore.coordinator.strategy import StrategyAggregator
 from fedcore.coordinator.time_left import run_seconds_left
@@ -365,6 +365,21 @@ class Runtime:
     def measure_room(self) -> Room:
         """Return the free space of the run directory."""
         return Room.of(self.spool.folder.parent)
+
+    def must_hold_back_upload(self, size_bytes: int) -> bool:
+        """Return whether a new update has to wait, because the disk might otherwise fill up."""
+        files = self.spool.count_files_with(size_bytes)
+        if files is None:
+            return False
+        # The check before the first round has counted so many.
+        needs = estimate_disk(self._scheme, self.aggregator.layout)
+        if files * size_bytes <= needs.uploads:
+            return False
+        # Waiting is useless if nothing is under way that would free a file.
+        if not self.uploads_in_flight and not self.aggregator.is_adding:
+            return False
+        missing_bytes = files * size_bytes - self.spool.count_disk_bytes()
+        return self.measure_room().free_bytes < needs.checkpoints + needs.sums + missing_bytes
 
     def _check_room(self, upload: Upload | None) -> None:
         """Raise like `check_room` if the initial model needs more disk or memory than there is."""

@@ -8,7 +8,7 @@ import fcntl
 import json
 import socket
 import termios
-from contextlib import closing
+from contextlib import closing, contextmanager
 from copy import copy
 
 import numpy as np
@@ -252,3 +252,25 @@ def test_a_worker_has_one_partial_upload_on_disk_until_its_round_closes(large):
     assert update(large[1], VALUES).patch(0) == (201, "accepted")
     assert large[1].task()["round"] == 2
     assert sorted(sizes()) == [0, len(upload.body)]
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize(("spare_models", "admitted"), [(0.5, 13), (40, 15)])
+def test_uploads_wait_if_more_of_them_would_fill_the_disk(
+    tmp_path, monkeypatch, spare_models, admitted
+):
+    # The job needs room for 13 uploads and 5 checkpoints.
+    limit = int((18 + spare_models) * 4 * VALUES)
+    monkeypatch.setenv("FEDCORE_VOLUME_LIMITS", json.dumps({str(tmp_path / "run"): limit}))
+    with contextmanager(open_round)(tmp_path, 15, VALUES) as everyone:
+        uploads = [update(worker, VALUES) for worker in everyone]
+        *paused, running, second_last, last = uploads
+        for upload in paused:
+            assert upload.patch(0, 1000) == (204, 1000)
+        with running.interrupt(1000):
+            eventually(lambda: len(list((tmp_path / "run" / SPOOL).iterdir())) == 13)
+            answers = [upload.patch(0, 1000) for upload in (second_last, last)]
+            assert answers == [(204, 1000) if admitted == 15 else (503, "busy")] * 2
+        # With nothing under way, waiting would not help.
+        running.offset()
+        assert last.patch(last.offset()) == (201, "accepted")

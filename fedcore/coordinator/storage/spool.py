@@ -255,6 +255,21 @@ class Spool:
         """
         return self._take_memory(size_bytes) or self._take_file()
 
+    def count_files_with(self, size_bytes: int) -> int | None:
+        """Return how many files there would be if a body of this size needs a new one, or None."""
+        free_memory = sum(capacity * len(free) for capacity, free in self._free_memory.items())
+        fits_in_memory = size_bytes <= self._memory_left + free_memory
+        if fits_in_memory or self._free:
+            return None
+        return self._file_count + 1
+
+    def count_disk_bytes(self) -> int:
+        """Return the size of all files, whether or not they are in use."""
+        return sum(self._path(number).stat().st_size for number in range(self._file_count))
+
+    def _path(self, number: int) -> Path:
+        return self.folder / f"{number:06d}.part"
+
     def _take_memory(self, size_bytes: int) -> SpoolMemory | None:
         """Return a buffer for a body of this size, or None if the budget does not allow one."""
         # Reuse the smallest free buffer that is large enough, and write it from its start.
@@ -284,7 +299,7 @@ class Spool:
             file = self._free.pop()
             file.position = 0
             return file
-        path = self.folder / f"{self._file_count:06d}.part"
+        path = self._path(self._file_count)
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         self._file_count += 1
         return SpoolFile(descriptor)
