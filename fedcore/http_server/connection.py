@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, cast
 from aiohttp import web
 from aiohttp.http_exceptions import LineTooLong
 
+from fedcore._util.congestion import check_link, prefer_bbr
 from fedcore._util.process.log import log_repeated
 from fedcore.http_server.errors import HttpError
 from fedcore.http_server.limits import TimeBudget
@@ -245,6 +246,10 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
         self._unread_at_close = b""
         return salvaged
 
+    def check_link(self, sent_bytes: int) -> None:
+        """After a large response, say once what to do if lost packets have slowed it down."""
+        check_link(self._socket, sent_bytes)
+
     def shut_down(self) -> None:
         """Stop the traffic in both directions.
 
@@ -335,6 +340,7 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
         # macOS refuses options if the peer has already reset the connection
         with suppress(OSError):
             self._socket.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
+        prefer_bbr(self._socket)
         super().connection_made(transport)
 
     def get_buffer(self, _size_hint: int) -> memoryview:

@@ -21,6 +21,7 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
+from fedcore._util.congestion import check_link, prefer_bbr
 from fedcore.aggregation.tensors.validation import LONG_PIECE_BYTES
 from fedcore.client.transport.early_response import CLOSED_BY_PEER, OutgoingBody, send_body
 from fedcore.client.transport.errors import (
@@ -347,6 +348,7 @@ class HttpClient:
             # Count from the start, because `_exchange` may call this again on a new connection.
             body.sent = 0
             send_body(connection, body)
+            check_link(connection.sock, body.sent)
             # A proxy may have buffered the whole body and be forwarding it more slowly.
             connection.sock.settimeout(
                 _TRANSFER_SECONDS + content.nbytes / SLOWEST_BYTES_PER_SECOND
@@ -407,7 +409,7 @@ class HttpClient:
             reused = connection.sock is not None
             try:
                 if connection.sock is None:
-                    connection.connect()
+                    _connect(connection)
                 connection.sock.settimeout(timeout)
                 send(connection)
                 return connection.getresponse()
@@ -459,7 +461,7 @@ class HttpClient:
 
     def _allow_interrupt(self, connection: http.client.HTTPConnection) -> None:
         if connection.sock is None:
-            connection.connect()
+            _connect(connection)
         with self._lock:
             if self._interrupted:
                 raise TransientError("interrupted")
@@ -535,6 +537,11 @@ def _open_connection(
     if proxy is not None:
         connection.set_tunnel(host, port, proxy.headers)
     return connection
+
+
+def _connect(connection: http.client.HTTPConnection) -> None:
+    connection.connect()
+    prefer_bbr(connection.sock)
 
 
 def _break_off(connection: http.client.HTTPConnection) -> None:
