@@ -141,7 +141,7 @@ def add_values(
     """Return the statistic of these cases."""
     cases = []
     for row in zip(*(array.tolist() for array in table), strict=True):
-        case = {}
+        case: dict[int, int] = {}
         for number, (value, is_present, is_predicted) in enumerate(zip(*row, strict=True)):
             block = _block_of_case(value, is_present=is_present, is_predicted=is_predicted)
             case |= {number * _BLOCK_SIZE + position: entry for position, entry in block.items()}
