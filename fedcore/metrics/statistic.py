@@ -7,7 +7,6 @@ import re
 from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
-from urllib.parse import quote, unquote
 
 import numpy as np
 
@@ -36,6 +35,8 @@ bootstrap."""
 _HEADROOM_BITS = 7
 """An entry leaves room for its sign and for the sum of 64 such entries."""
 _SHAPE = re.compile(r"(?P<kind>[a-z_0-9]{1,32})/(?P<classes>[0-9]{1,4})(?P<names>(;[^;/]+)*)")
+_ESCAPES = str.maketrans({";": "%3B", "/": "%2F", "%": "%25"})
+"""For the characters of a name that have a meaning in a shape."""
 MAX_NAME_CHARS = 64
 """Maximum length of the name of a metric or a class."""
 
@@ -223,7 +224,7 @@ class Statistic:
 
         Only statistics of the same shape can be added.
         """
-        names = "".join(f";{quote(name, safe=' ')}" for name in self.names)
+        names = "".join(f";{name.translate(_ESCAPES)}" for name in self.names)
         return f"{self.kind}/{self.classes}{names}"
 
     @property
@@ -330,6 +331,10 @@ def is_name(name: object) -> bool:
     return isinstance(name, str) and 0 < len(name) <= MAX_NAME_CHARS and name.isprintable()
 
 
+def _unescape(name: str) -> str:
+    return name.replace("%3B", ";").replace("%2F", "/").replace("%25", "%")
+
+
 def _parse_shape(shape: str) -> tuple[str, int, tuple[str, ...]]:
     """Return the kind, the number of classes and their names in a text such as ``f1/2``."""
     match = _SHAPE.fullmatch(shape)
@@ -339,7 +344,7 @@ def _parse_shape(shape: str) -> tuple[str, int, tuple[str, ...]]:
     classes = int(match["classes"])
     if not kind.supports(classes):
         raise ValueError("invalid number of classes")
-    names = tuple(unquote(name) for name in match["names"].split(";")[1:])
+    names = tuple(_unescape(name) for name in match["names"].split(";")[1:])
     expected_names = 0 if kind.layout is None else classes
     if len(names) != expected_names or not all(map(is_name, names)):
         raise ValueError("invalid names of classes")

@@ -159,12 +159,17 @@ def test_the_order_of_cases_and_batches_changes_no_entry():
     assert Statistic.from_text(whole.to_text()) == whole
 
 
+@pytest.mark.parametrize("name", ["a;b/c", "%3B", "100%25", "Lungenödem: 1,2"])
+def test_any_printable_name_survives_a_message(name):
+    assert Statistic.from_text(metrics.by_class([[1]], [name]).to_text()).names == (name,)
+
+
 def test_classes_with_other_names_or_in_another_order_are_not_added():
     with pytest.raises(metrics.MetricInputError, match="cannot add"):
         metrics.by_class([[1, 2]], ["a", "b"]) + metrics.by_class([[1, 2]], ["b", "a"])
 
 
-@pytest.mark.parametrize("text", ["dice/1/", "dice/2;a/", "dice/1;%0A/", "f1/2;a;b/", "dice/0/"])
+@pytest.mark.parametrize("text", ["dice/1/", "dice/2;a/", "dice/1;\n/", "f1/2;a;b/", "dice/0/"])
 def test_a_message_needs_a_printable_name_for_each_class(text):
     with pytest.raises(ValueError, match="classes"):
         Statistic.from_text(text)
