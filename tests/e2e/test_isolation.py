@@ -45,7 +45,7 @@ if rpc:
         except xmlrpc.client.Fault as fault:
             return fault.faultCode
     guess = {"Authorization": "Bearer guessed"}
-    hello = {"protocol": "2", "name": "worker-999", "index": 999, "attempt": 1, "instance": "probe", "samples": 1}
+    hello = {"protocol": "3", "name": "worker-999", "index": 999, "attempt": 1, "instance": "probe", "samples": 1}
     found["http"] = [
         ask("GET", "/v1/weights/0"), ask("GET", "/v1/weights/0", headers=guess), ask("PUT", "/v1/uploads/1", b"x" * 8, guess),
     ]

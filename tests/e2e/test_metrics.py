@@ -50,7 +50,7 @@ LATE = """
 import json, os, ssl, sys, urllib.request, xmlrpc.client
 url, trusted = os.environ["FEDCORE_COORDINATOR"], ssl.create_default_context(cafile=os.environ["FEDCORE_CA_FILE"])
 fedcore = xmlrpc.client.ServerProxy(url + "/RPC2", context=trusted).fedcore
-hello = {"protocol": "2", "name": "worker-1", "index": 1, "attempt": 3, "instance": "late", "samples": 100, "client": "test"}
+hello = {"protocol": "3", "name": "worker-1", "index": 1, "attempt": 3, "instance": "late", "samples": 100, "client": "test"}
 session = fedcore.register({**hello, "tasks": ["train"], "token": sys.argv[1]})["session"]
 
 def transfer(path, body=None, **headers):
