@@ -10,7 +10,6 @@ import math
 import os
 import socket
 import struct
-import sys
 from contextlib import suppress
 from functools import cache
 from typing import NamedTuple
@@ -102,7 +101,8 @@ def read_link_state(connection: socket.socket) -> LinkState:
 
 
 def _wants_bbr() -> bool:
-    return sys.platform == "linux" and os.environ.get(SWITCH) != "0"
+    is_supported = hasattr(socket, "TCP_CONGESTION") and hasattr(socket, "TCP_INFO")
+    return is_supported and os.environ.get(SWITCH) != "0"
 
 
 @cache

@@ -70,6 +70,17 @@ def test_a_refusal_is_no_error(sender, monkeypatch):
     assert control_of(sender) == b"reno"
 
 
+@pytest.mark.parametrize("option", ["TCP_CONGESTION", "TCP_INFO"])
+def test_a_system_without_linuxs_socket_options_is_left_alone(sender, monkeypatch, capsys, option):
+    monkeypatch.setattr(congestion, "is_loopback", lambda _host: False)
+    with monkeypatch.context() as system:
+        system.delattr(socket, option)
+        prefer_bbr(sender)
+        check_link(sender, 20_000_000)
+    assert control_of(sender) == b"reno"
+    assert not capsys.readouterr().err
+
+
 @pytest.mark.parametrize(
     ("changes", "warnings"),
     [
