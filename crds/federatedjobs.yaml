@@ -2014,10 +2014,32 @@ spec:
                           maxLength: 32
                       required: [worker, round, seconds]
                     x-kubernetes-list-type: atomic
-                  slowTransferPercent:
-                    description: Share of the rounds' time that transfers take, if it is over half and ``transport.compression`` would shorten them.
-                    type: integer
-                    minimum: 0
+                  idle:
+                    description: What the workers wait for, if they have been idle for much of the time.
+                    type: object
+                    properties:
+                      percent:
+                        description: Share of the time since the coordinator's last start.
+                        type: integer
+                        minimum: 0
+                        maximum: 100
+                      cause:
+                        description: '``link``, ``evaluation``, ``worker_disk``, ``slow_worker``, ``coordinator_disk`` or ``aggregation``.'
+                        type: string
+                        maxLength: 128
+                      causePercent:
+                        description: The cause's share of that time.
+                        type: integer
+                        minimum: 0
+                        maximum: 100
+                      worker:
+                        description: The worker at which the cause has cost the most time, if it lies with workers.
+                        type: string
+                        maxLength: 128
+                      couldCompress:
+                        description: Whether a new job could turn on ``transport.compression``.
+                        type: boolean
+                    required: [percent, cause, causePercent]
                   missing:
                     description: Who the job is waiting for.
                     type: array

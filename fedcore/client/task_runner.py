@@ -488,6 +488,9 @@ class TaskRunner:
                 return None, _report(order, evaluated=None, samples=0, declined=declined)
         slowdown.wait()  # pauses only if a slow machine is simulated
         seconds = activity.resumed.seconds + time.monotonic() - began
+        # Even if the task reports no progress, heartbeats must show that its training is over.
+        if not activity.done and not activity.superseded.is_set():
+            activity.report(1.0)
 
         # Write the trained weights to the file, unless the task was superseded: it may then have
         # returned anything.

@@ -62,7 +62,7 @@ if TYPE_CHECKING:
 
     from fedcore.coordinator.failure_logs import FailureLogKeeper
     from fedcore.coordinator.runtime import Runtime
-    from fedcore.coordinator.server.application import Waiting
+    from fedcore.coordinator.server.application import TransferTime, Waiting
     from fedcore.coordinator.site_service_interface import SiteService
     from fedcore.protocol.auth.tokens import Identity
     from fedcore.spec import Site
@@ -177,9 +177,11 @@ class Api:
         """Count bytes of weights."""
         self._runtime.bytes_sent += size_bytes
 
-    def transferred(self, worker: str, seconds: float) -> None:
-        """Count the time that the body of an upload or a download has taken."""
-        self._runtime.transfers.add(worker, seconds)
+    def transferred(self, session: str, transfer: TransferTime) -> None:
+        """Count the time that an upload or a download has taken."""
+        worker = self._runtime.engine.members.find(session)
+        if not isinstance(worker, msg.Fault):
+            self._runtime.idle.add_transfer(worker.name, transfer)
 
     def refused(self, reason: str) -> None:
         """Count a refused request."""
@@ -221,6 +223,7 @@ class Api:
                 int() | float() as wait,
                 *saved,
             ]:
+                self._runtime.note_progress(session, round_number, float(done))
                 return await self._ask(
                     lambda ticket: msg.Heartbeat(
                         session, ticket, round_number, float(done), float(wait), *map(float, saved)
@@ -484,7 +487,7 @@ class Api:
 
         could_be_compressed = any(formats)  # the name of the plain format is empty
         if could_be_compressed and not identity.compression:
-            runtime.transfers.uncompressed.add(Uncompressed.WORKER)
+            runtime.compression.uncompressed.add(Uncompressed.WORKER)
 
         # The spool provides memory or a file for the decoded body.
         stored_bytes = reply_format.decoded_bytes(size_bytes)

@@ -17,13 +17,14 @@ from fedcore._util.process.log import log_failure
 from fedcore.aggregation.tensors.errors import InvalidResultError
 from fedcore.coordinator.aggregator import Aggregator, CheckpointResult
 from fedcore.coordinator.assembly import model_selection, workers_with_state
+from fedcore.coordinator.compression_watch import CompressionWatch
 from fedcore.coordinator.errors import StrategyFailedError
+from fedcore.coordinator.idle_watch import IdleWatch
 from fedcore.coordinator.input_files import copy_with_layout, merge_layouts
 from fedcore.coordinator.storage.room import Room, check_room, estimate_disk
 from fedcore.coordinator.storage.spool import PartialUploads, PendingUploads, SpoolFile
 from fedcore.coordinator.strategy import StrategyAggregator
 from fedcore.coordinator.time_left import run_seconds_left
-from fedcore.coordinator.transfer_watch import TransferWatch
 from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.outlook import round_outlook
 from fedcore.protocol.errors import AccountingError
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.storage.checkpoints import CheckpointStore, StoredVersion
     from fedcore.coordinator.storage.spool import Spool, Upload
     from fedcore.engine.engine import Engine
+    from fedcore.protocol.idle_time import IdleTime
     from fedcore.runs.event_log import EventLog
 
 _MAX_MESSAGE_CHARS = 2000
@@ -125,7 +127,8 @@ class Runtime:
         self.bytes_sent = 0
         self.bytes_received = 0
         self.uploads_in_flight = 0
-        self.transfers = TransferWatch(engine.spec)
+        self.compression = CompressionWatch(engine.spec)
+        self.idle = IdleWatch(engine.spec, self.now)
         self.counters = counters
         self.scrapes = scrapes
         self.late = 0
@@ -209,6 +212,16 @@ class Runtime:
             with waiting():
                 await asyncio.shield(self._end_committed)
         return reply.result()
+
+    def note_progress(self, session: str, round_number: int, done: float) -> None:
+        """Tell the watch of idle time about a heartbeat, if that is for the open round."""
+        worker = self.engine.members.find(session)
+        current = self.engine.state.open_round
+        if isinstance(worker, msg.Fault) or current is None or current.number != round_number:
+            return
+        participant = current.participants.get(worker.index)
+        if participant is not None:
+            self.idle.note_progress(worker.name, done, was_queued=participant.was_queued)
 
     def stop(self) -> None:
         """Wait for the checkpoint that is being written, and close all files."""
@@ -410,7 +423,9 @@ class Runtime:
     async def _report_commit(self, writing: Awaitable[CheckpointResult]) -> None:
         """Wait until a checkpoint is written, and tell the engine how that went."""
         try:
-            self._on_committed(await writing)
+            with self.idle.own_work(is_round_open=False):
+                result = await writing
+            self._on_committed(result)
         except BucketError:
             pass  # the process exits, and its successor repeats the round
         except (OSError, AccountingError) as error:
@@ -426,7 +441,8 @@ class Runtime:
 
     async def _persist_sum(self, state: Mapping[str, Any]) -> None:
         try:
-            await self.aggregator.hold(state)
+            with self.idle.own_work(is_round_open=True):
+                await self.aggregator.hold(state)
         except BucketError:
             pass  # as in `_report_commit`
         except OSError as error:
@@ -483,8 +499,7 @@ class Runtime:
         """Append an event to the log. If the log cannot be written, the job fails."""
         if isinstance(event, UpdateReceived):
             self._track_update(event)
-        if isinstance(event, RoundClosed):
-            self.transfers.close_round(event.duration_s)
+        self.idle.feed(event)
         event = self._with_measurements(event)
         try:
             logged = self.event_log.append(event, more=not self._ended_by_bug)
@@ -497,15 +512,13 @@ class Runtime:
             self._end_recorded = True
         if isinstance(logged, RoundOpened):
             self._opened_at = {logged.round: logged.time}
-            self.transfers.open_round()
-            if not self.aggregator.plan.is_model_update:
-                self.transfers.rule_out_compression()
+            self.compression.open_round(is_model_update=self.aggregator.plan.is_model_update)
 
     def _track_update(self, event: UpdateReceived) -> None:
         if event.result is Result.STALE:
             self.late += 1
         if event.result is Result.ACCEPTED and event.samples:
-            self.transfers.accept(event.worker, event.samples)
+            self.compression.accept(event.worker, event.samples)
         if event.round_trip_s is not None:
             self._round_trips[event.worker] = _RoundTrip(event.round_trip_s, event.round)
 
@@ -516,9 +529,9 @@ class Runtime:
             case RoundClosed():
                 measurements = {
                     "opened_at": self._opened_at.get(event.round),
-                    "slow_transfer_percent": self.transfers.slow_percent,
-                    "uncompressed": sorted(self.transfers.uncompressed) or None,
-                    "outweighed": self.transfers.outweighed or None,
+                    "idle": self._idle_time(),
+                    "uncompressed": sorted(self.compression.uncompressed) or None,
+                    "outweighed": self.compression.outweighed or None,
                 }
                 return event.model_copy(update=measurements)
             case RoundOpened():
@@ -527,6 +540,9 @@ class Runtime:
                 return event.model_copy(update={**traffic, "linger_s": self.linger_seconds})
             case _:
                 return event
+
+    def _idle_time(self) -> IdleTime | None:
+        return self.idle.find_cause(could_compress=self.compression.could_compress)
 
     def _finish(self) -> None:
         if self.done.done():
@@ -609,7 +625,7 @@ class Runtime:
             main_metric=selection.metric,
             best_version=selection.best_version,
             best_value=selection.best_value,
-            slow_transfer_percent=self.transfers.slow_percent,
+            idle=self._idle_time(),
             recent_rounds=engine.state.recent,
             slowest_workers=self._slowest_workers(),
             checkpoint_version=engine.version,

@@ -24,6 +24,7 @@ from fedcore.reporting.views.explanations import (
     AdvisedCommand,
     Remark,
     describe_resumption,
+    upper_first,
 )
 from fedcore.reporting.views.final_message import explain_end, short
 from fedcore.reporting.views.live_state import LiveState
@@ -95,7 +96,7 @@ class DirectoryJob(ABC):
         summary = self.summary()
         done = describe_progress(summary)
         read_logs = AdvisedCommand.WORKER_LOGS.advice(self.command)
-        speed = [Remark(sentence) for sentence in describe_speed(summary)]
+        speed = [Remark(upper_first(sentence)) for sentence in describe_speed(summary)]
         if summary.phase == Phase.RUNNING:
             advice = ASK_SITES if self.definition().spec.workers.sites else read_logs
             state = self._read_live_state()

@@ -23,6 +23,7 @@ from pydantic import (
 )
 
 from fedcore.protocol.caveats import Caveat, CaveatKind
+from fedcore.protocol.idle_time import IdleTime  # noqa: TC001 - as above
 from fedcore.protocol.interval_types import ClassResult, Uncertainty  # noqa: TC001 - as above
 from fedcore.protocol.lineage import Lineage  # noqa: TC001 - as above
 from fedcore.protocol.progress_response import RoundOutlook, WorkerProgress
@@ -536,7 +537,7 @@ class RoundClosed(Event):
     omitted_if_none = frozenset(
         {
             "opened_at",
-            "slow_transfer_percent",
+            "idle",
             "uncompressed",
             "outweighed",
             "balancing_saves_s",
@@ -595,9 +596,10 @@ class RoundClosed(Event):
     """Number of workers that have saved a client state so far, if any have."""
     opened_at: Time | None = None
     """When it was last opened."""
-    slow_transfer_percent: int | None = None
-    """Share of the rounds' time that transfers have taken since the coordinator started, if it is
-    over half and ``transport.compression`` could be turned on."""
+    idle: IdleTime | None = None
+    """If the workers have been idle for much of the time since the coordinator started: that
+    ``percent``, the largest ``cause``, its ``cause_percent`` of the time, the ``worker`` where it
+    lies, and whether a new job ``could_compress`` its transfers."""
     uncompressed: list[Uncompressed] | None = None
     """Why some weights have traveled in full despite ``transport.compression``."""
     outweighed: list[str] | None = None

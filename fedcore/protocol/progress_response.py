@@ -6,6 +6,8 @@ from typing import Annotated, Any
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from fedcore.protocol.idle_time import IdleTime  # noqa: TC001 - pydantic reads the annotations
+
 MAX_MISSING = 16
 """Maximum number of different reasons for which workers are listed as missing."""
 MAX_AWAITED = 20
@@ -123,7 +125,7 @@ class Progress(BaseModel):
     """Name of the metric that selects the best model."""
     best_version: int | None = None
     best_value: float | None = None
-    slow_transfer_percent: int | None = Field(None, ge=0, le=100)
+    idle: IdleTime | None = None
     """As in the event ``round_closed``."""
     recent_rounds: list[dict[str, Any]] = Field(max_length=5)
     slowest_workers: list[dict[str, Any]] = Field(max_length=3)

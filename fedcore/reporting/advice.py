@@ -2,15 +2,47 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.text import first_names
+from fedcore.protocol.idle_time import IdleCause
 from fedcore.protocol.reasons import FullWork, Uncompressed
 
 if TYPE_CHECKING:
+    from fedcore.protocol.idle_time import IdleTime
     from fedcore.runs.summary import RunSummary
+    from fedcore.spec.status import IdleStatus
+
+
+class _IdleAdvice(NamedTuple):
+    cause: str
+    remedy: str
+
 
 _MAX_NAMES = 5
+_IDLE_GUIDE = "docs/guides/compression.md"
+_COMPRESS = "set transport.compression to true in a new job"
+_IDLE: dict[str, _IdleAdvice] = {
+    IdleCause.LINK: _IdleAdvice(
+        "transfers over a slow or lossy link", "follow any lossy_link warning in the logs"
+    ),
+    IdleCause.EVALUATION: _IdleAdvice(
+        "evaluation", "raise evaluation.everyRounds, or evaluate on fewer samples"
+    ),
+    IdleCause.WORKER_DISK: _IdleAdvice(
+        "loading the model and saving the result", "put that worker's state on a faster disk"
+    ),
+    IdleCause.SLOW_WORKER: _IdleAdvice(
+        "waiting for slower workers", "give them faster machines, or less work"
+    ),
+    IdleCause.COORDINATOR_DISK: _IdleAdvice(
+        "the coordinator's disk or bucket",
+        "give it a faster one; on EKS, raise the throughput of its gp3 volume",
+    ),
+    IdleCause.AGGREGATION: _IdleAdvice(
+        "aggregation", "give the coordinator more CPU, or speed up the job's strategy"
+    ),
+}
 _FULL_WORK = {
     FullWork.UNABLE: "the worker does not offer partial work, or its script cannot skip epochs",
     FullWork.WHOLE_EPOCHS: "a script stops only between epochs, unless it uses fedcore.batches",
@@ -33,11 +65,16 @@ _UNCOMPRESSED = {
 
 
 def describe_speed(summary: RunSummary) -> list[str]:
-    """Return sentences that recommend compression or balancing, or say where they had no effect."""
-    if summary.slow_transfer_percent is None:
-        sentences = [_UNCOMPRESSED[cause] for cause in summary.uncompressed]
-    else:
-        sentences = [recommend_compression(summary.slow_transfer_percent)]
+    """Return sentences on what the workers have waited for, and on options that had no effect."""
+    sentences = []
+    if summary.idle is not None:
+        # The advice to balance the job says the same, and more.
+        is_repeated = summary.idle.cause is IdleCause.SLOW_WORKER and bool(
+            summary.balancing_saves_percent
+        )
+        if not is_repeated:
+            sentences.append(describe_idle_time(summary.idle, summary.idle.worker))
+    sentences += [_UNCOMPRESSED[cause] for cause in summary.uncompressed]
     if summary.balancing_saves_percent is not None:
         sentences.append(
             "workers spent much of their time waiting for slower ones; to make the rounds of a new "
@@ -53,11 +90,19 @@ def describe_speed(summary: RunSummary) -> list[str]:
     return sentences
 
 
-def recommend_compression(transfer_percent: int) -> str:
-    """Return the advice for a job whose transfers take this share of its time."""
+def describe_idle_time(idle: IdleTime | IdleStatus, worker: str) -> str:
+    """Name the largest cause of idle time and its remedy. ``worker`` is the name to show."""
+    sentence = f"the workers were not training for {idle.percent}% of the rounds' time"
+    advice = _IDLE.get(idle.cause)
+    if advice is None:  # a newer coordinator has named it
+        return f"{sentence} ({idle.cause})"
+    place = f", most of all at {worker}" if worker else ""
+    remedy = advice.remedy
+    if idle.cause == IdleCause.LINK and idle.could_compress:
+        remedy = f"{_COMPRESS}, and {remedy}"
     return (
-        f"transfers of weights took {transfer_percent}% of the rounds' time; to shorten them in a "
-        "new job, set transport.compression to true"
+        f"{sentence}; the largest cause, with {idle.cause_percent}%, was {advice.cause}{place}. "
+        f"To shorten it, {remedy} (see {_IDLE_GUIDE})"
     )
 
 

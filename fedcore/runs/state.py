@@ -62,6 +62,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from fedcore.protocol.caveats import Caveat
+    from fedcore.protocol.idle_time import IdleTime
 
 _RESULT_NAMES = {
     Result.ACCEPTED: "accepted",
@@ -178,7 +179,7 @@ class RunState:
     """What is wrong with a checkpoint, by version."""
     imprecise: set[str] = field(default_factory=set)
     """Tensors in which secure aggregation has lost precision."""
-    slow_transfer_percent: int | None = None
+    idle: IdleTime | None = None
     uncompressed: set[Uncompressed] = field(default_factory=set)
     outweighed: set[str] = field(default_factory=set)
     client_results: ClientResults = field(default_factory=ClientResults)
@@ -515,7 +516,7 @@ class RunState:
 
     def _close_round(self, event: RoundClosed) -> None:
         """Record the end of a round. Only a round that was not aborted counts as completed."""
-        self.slow_transfer_percent = event.slow_transfer_percent
+        self.idle = event.idle
         self.uncompressed.update(event.uncompressed or ())
         self.outweighed.update(event.outweighed or ())
         self.epsilon = event.epsilon

@@ -12,6 +12,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from fedcore.protocol.caveats import Caveat  # noqa: TC001 - pydantic reads the annotations
 from fedcore.protocol.events import RunFinished, current_time
+from fedcore.protocol.idle_time import IdleTime  # noqa: TC001 - pydantic reads the annotations
 from fedcore.protocol.interval_types import ClassResult, Uncertainty  # noqa: TC001 - pydantic reads the annotations
 from fedcore.protocol.privacy_delta import DEFAULT_DELTA
 from fedcore.protocol.reasons import (
@@ -232,7 +233,7 @@ class RunSummary(_SummaryModel):
     worker_restarts: int = 0
     coordinator_restarts: int = 0
     bytes: ByteCounts = Field(default_factory=ByteCounts)
-    slow_transfer_percent: int | None = None
+    idle: IdleTime | None = None
     uncompressed: list[Uncompressed] = []
     run_dir: str = ""
 
@@ -341,8 +342,9 @@ def _add_progress(summary: RunSummary, state: RunState) -> None:
     )
     summary.updates = dict(state.updates)
     summary.bytes = ByteCounts(sent=state.traffic.sent, received=state.traffic.received)
-    if state.slow_transfer_percent is not None:
-        summary.slow_transfer_percent = state.slow_transfer_percent
+    if state.idle is not None:
+        worker = state.display_name(state.idle.worker)
+        summary.idle = state.idle.model_copy(update={"worker": worker})
     if state.uncompressed:
         summary.uncompressed = sorted(state.uncompressed)
     if state.noise_multiplier is not None:

@@ -376,6 +376,22 @@ class SlowWorker(StatusModel):
     """Time between the worker's task and its update."""
 
 
+class IdleStatus(StatusModel):
+    """How much of the rounds' time the workers do not train, and the largest cause."""
+
+    percent: Percent
+    """Share of the time since the coordinator's last start."""
+    cause: Word
+    """``link``, ``evaluation``, ``worker_disk``, ``slow_worker``, ``coordinator_disk`` or
+    ``aggregation``."""
+    cause_percent: Percent
+    """The cause's share of that time."""
+    worker: Word = ""
+    """The worker at which the cause has cost the most time, if it lies with workers."""
+    could_compress: bool = False
+    """Whether a new job could turn on ``transport.compression``."""
+
+
 class MissingWorkers(StatusModel):
     """Workers that are absent, or have yet to answer, for the same reason."""
 
@@ -461,9 +477,8 @@ class ProgressStatus(StatusModel):
     """The last five completed rounds."""
     slowest_workers: tuple[SlowWorker, ...] = Field((), max_length=3)
     """The three slowest workers."""
-    slow_transfer_percent: Count | None = None
-    """Share of the rounds' time that transfers take, if it is over half and
-    ``transport.compression`` would shorten them."""
+    idle: IdleStatus | None = None
+    """What the workers wait for, if they have been idle for much of the time."""
     missing: tuple[MissingWorkers, ...] = Field((), max_length=16)
     """Who the job is waiting for."""
     open_round: OpenRound | None = None

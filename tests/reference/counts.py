@@ -14,7 +14,7 @@ _CHECKED_ELSEWHERE = {
     *("client_metrics", "metrics_clients", "metrics_failed", "metrics_partial", "metrics_workers"),
     "rounds_not_compared",
     # These are measured times.
-    *("balancing_saves_percent", "slow_transfer_percent"),
+    *("balancing_saves_percent", "idle"),
 }
 _RESULTS = {"stale": "late", "duplicate": "duplicate", "rejected": "rejected"}
 

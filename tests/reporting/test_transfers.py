@@ -1,4 +1,4 @@
-"""The report and `why` recommend compression, or say where it had no effect."""
+"""The report and `why` say what the workers wait for, and where compression had no effect."""
 
 import pytest
 from typer.testing import CliRunner
@@ -8,10 +8,20 @@ from fedcore.protocol.run_files import EVENTS
 from fedcore.reporting.write_report import rebuild, write_report
 
 
+def idle(cause, **fields):
+    return {"idle": {"percent": 83, "cause": cause, "cause_percent": 60, **fields}}
+
+
 @pytest.mark.parametrize(
     ("measurements", "words"),
     [
-        ({"slow_transfer_percent": 83}, "set transport.compression to true"),
+        (idle("link", could_compress=True), "set transport.compression to true"),
+        (idle("link", worker="worker-0"), "slow or lossy link, most of all at worker-0"),
+        (idle("coordinator_disk", could_compress=True), "raise the throughput of its gp3 volume"),
+        (idle("evaluation"), "with 60%, was evaluation. to shorten it, raise evaluation.every"),
+        (idle("worker_disk"), "on a faster disk"),
+        (idle("slow_worker"), "waiting for slower workers"),
+        (idle("aggregation"), "give the coordinator more cpu"),
         ({"uncompressed": ["flower"]}, "downloads were not compressed"),
         ({"uncompressed": ["sampling"]}, "downloads were compressed only for"),
         ({"uncompressed": ["simulation"]}, "uploads were not compressed"),
@@ -33,4 +43,5 @@ def test_the_report_and_why_describe_the_transfers(log, tmp_path, measurements, 
     why = " ".join(result.output.split())
     for text in (report.lower(), why.lower()):
         assert words in text
-        assert ("compress" in text) == bool(words)
+        assert ("transport.compression to" in text) == ("transport.compression" in words)
+        assert ("not training" in text) == ("idle" in measurements)

@@ -65,6 +65,14 @@ def test_waiting_is_shown_and_the_advice_predicts_the_balanced_job(tmp_path, mod
     assert [len(describe_speed(summary)) for summary in (fixed, balanced)] == [1, 0]
 
 
+@pytest.mark.parametrize("mode", ["off", "required"])
+def test_a_slow_worker_in_long_rounds_is_named_as_the_cause_of_idle_time(tmp_path, mode):
+    slow = dict.fromkeys(ALWAYS_SLOW, 60.0)
+    summary = run(tmp_path, slow, {"security.secureAggregation.mode": mode})
+    assert (summary.idle.cause, summary.idle.worker) == ("slow_worker", "worker-3")
+    assert summary.idle.percent == pytest.approx(100 * (1 - summary.goodput), abs=1)
+
+
 def test_a_worker_that_misses_half_of_its_rounds_is_named_on_success(tmp_path):
     summary = run(tmp_path, {(3, 1): 30.0, (3, 3): 30.0}, {"quorum.graceSeconds": 5})
     assert summary.phase == "Succeeded"

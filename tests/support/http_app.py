@@ -129,7 +129,7 @@ class App:
     def sent(self, size_bytes):
         self.bytes_sent += size_bytes
 
-    def transferred(self, worker, seconds):
+    def transferred(self, session, transfer):
         self.timed_transfers += 1
 
     def answered(self, method, code, seconds):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -20,6 +20,15 @@ if TYPE_CHECKING:
 Waiting: TypeAlias = Callable[[], AbstractContextManager[None]]
 """A context that the application enters while it waits for a result. Inside it, the call is
 cancelled if the client disconnects."""
+
+
+class TransferTime(NamedTuple):
+    """How long a request that moves weights has taken, including its wait for a slot."""
+
+    is_upload: bool
+    seconds: float
+    disk_seconds: float
+    """The part of that in which it has waited for the server's disk."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,8 +143,8 @@ class Application(Protocol):
     def sent(self, size_bytes: int) -> None:
         """Count bytes of weights that were sent."""
 
-    def transferred(self, worker: str, seconds: float) -> None:
-        """Count the time that the body of an upload or a download has taken."""
+    def transferred(self, session: str, transfer: TransferTime) -> None:
+        """Count the time that an upload or a download has taken."""
 
     def answered(self, method: str, code: str, seconds: float) -> None:
         """Count a handled request. `fedcore.protocol.methods` lists the labels and codes."""

@@ -14,13 +14,14 @@ import os
 import time
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from http import HTTPStatus
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, NoReturn, TypeVar
 
 from aiohttp import web
 
 from fedcore.coordinator.errors import BodyRefusedError
-from fedcore.coordinator.server.application import UploadHeaders, UploadRefusal
+from fedcore.coordinator.server.application import TransferTime, UploadHeaders, UploadRefusal
 from fedcore.coordinator.server.headers import bearer_credential, byte_count, header_text
 from fedcore.coordinator.server.limits import FairSemaphore
 from fedcore.coordinator.server.range_requests import byte_range
@@ -51,6 +52,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.storage.spool import IncomingUpload
     from fedcore.http_server.connection import ClientConnection
 
+_Result = TypeVar("_Result")
 
 PIECE_BYTES = 768 * 1024
 """How much a thread checks and stores, or reads from disk, at a time. Larger pieces save handoffs
@@ -89,6 +91,30 @@ class _CountedStatus:
     """The status with which a request is counted."""
 
     status: int = 200
+
+
+class _TransferTimer:
+    """Times a request from its arrival, and how long it waits for the disk."""
+
+    def __init__(self, *, is_upload: bool) -> None:
+        self._is_upload = is_upload
+        self._began = time.monotonic()
+        self._disk_seconds = 0.0
+
+    async def on_disk(self, access: Callable[[], _Result]) -> _Result:
+        """Call a function in a thread. The time in which it does not compute is the disk's."""
+
+        def access_and_time() -> tuple[_Result, float]:
+            cpu_began = time.thread_time()
+            return access(), time.thread_time() - cpu_began
+
+        began = time.monotonic()
+        result, cpu_seconds = await asyncio.to_thread(access_and_time)
+        self._disk_seconds += max(time.monotonic() - began - cpu_seconds, 0.0)
+        return result
+
+    def read(self) -> TransferTime:
+        return TransferTime(self._is_upload, time.monotonic() - self._began, self._disk_seconds)
 
 
 class TransferEndpoint:
@@ -167,14 +193,15 @@ class TransferEndpoint:
                 "was trained from",
             )
 
+        timer = _TransferTimer(is_upload=True)
         async with self._exclusive_slot(caller):
             incoming = await self._app.admit_upload(
                 caller.session, round_number, base, total_bytes, headers
             )
             if isinstance(incoming, UploadRefusal):
                 _refuse(incoming)
-            sink = _BodySink(incoming, resumable=bool(headers.digest))
-            with self._watching_transfer(caller):
+            sink = _BodySink(incoming, timer, resumable=bool(headers.digest))
+            with self._watching_transfer(caller, timer):
                 await self._receive(body, sink)
             if end < total_bytes:
                 self._app.pause_upload(incoming)
@@ -248,6 +275,7 @@ class TransferEndpoint:
         caller = self._identify(request)
         version = int(request.match_info["version"])
         is_delta = request.path.endswith(STEP_SUFFIX)
+        timer = _TransferTimer(is_upload=False)
         with self._counting_response("get_weights"):
             async with self._download_slots.taken(caller.worker):
                 model = await self._app.weights(caller.session, version, step=is_delta)
@@ -258,13 +286,13 @@ class TransferEndpoint:
                 except FileNotFoundError:
                     raise HttpError(404, f"version {version} no longer exists") from None
                 try:
-                    with self._watching_transfer(caller):
-                        return await self._send_model(request, model, descriptor)
+                    with self._watching_transfer(caller, timer):
+                        return await self._send_model(request, model, descriptor, timer)
                 finally:
                     os.close(descriptor)
 
     async def _send_model(
-        self, request: web.Request, model: ModelFile, descriptor: int
+        self, request: web.Request, model: ModelFile, descriptor: int, timer: _TransferTimer
     ) -> web.StreamResponse:
         """Send an open file, or the byte range of it that the request asks for.
 
@@ -291,7 +319,7 @@ class TransferEndpoint:
         buffer = memoryview(bytearray(min(PIECE_BYTES, size)))
         for offset in range(start, stop, PIECE_BYTES):
             piece = buffer[: min(PIECE_BYTES, stop - offset)]
-            read_bytes = await asyncio.to_thread(os.preadv, descriptor, [piece], offset)
+            read_bytes = await timer.on_disk(partial(os.preadv, descriptor, [piece], offset))
             if read_bytes < len(piece):
                 raise OSError(f"{model.path} has become shorter")
             await write_body(response, piece, self._download_slots.note_progress)
@@ -319,8 +347,8 @@ class TransferEndpoint:
         return _Caller(session, worker, connection)
 
     @contextmanager
-    def _watching_transfer(self, caller: _Caller) -> Iterator[None]:
-        """Time a transfer, and tell the application once a second that the worker is alive.
+    def _watching_transfer(self, caller: _Caller, timer: _TransferTimer) -> Iterator[None]:
+        """Tell the application once a second that the worker is alive, and then the time taken.
 
         The minimum rate ends a transfer that stands still.
         """
@@ -330,13 +358,12 @@ class TransferEndpoint:
                 await asyncio.sleep(_HEARD_SECONDS)
                 self._app.heard(caller.session)
 
-        began = time.monotonic()
         reporter = asyncio.create_task(report())
         try:
             yield
         finally:
             reporter.cancel()
-            self._app.transferred(caller.worker, time.monotonic() - began)
+            self._app.transferred(caller.session, timer.read())
 
     @contextmanager
     def _counting_response(self, method: str) -> Iterator[_CountedStatus]:
@@ -370,8 +397,9 @@ class _BodySink:
     A resumable upload computes its own digest; for others, this computes the checksum.
     """
 
-    def __init__(self, incoming: IncomingUpload, *, resumable: bool) -> None:
+    def __init__(self, incoming: IncomingUpload, timer: _TransferTimer, *, resumable: bool) -> None:
         self.incoming = incoming
+        self._timer = timer
         self.resumable = resumable
         self._checksum = Sum64()
 
@@ -409,7 +437,7 @@ class _BodySink:
             if self.incoming.is_small:
                 self._write(piece)
             else:
-                await asyncio.to_thread(self._write, piece)
+                await self._timer.on_disk(partial(self._write, piece))
 
     def _write(self, piece: memoryview) -> None:
         if not self.resumable:

@@ -14,7 +14,7 @@ from fedcore._util.text import count, join_names
 from fedcore.jobs.kubernetes.snapshot import round_outlook
 from fedcore.protocol.progress_response import Missing
 from fedcore.protocol.reasons import EndReason
-from fedcore.reporting.advice import recommend_compression
+from fedcore.reporting.advice import describe_idle_time
 from fedcore.reporting.views.durations import span
 from fedcore.reporting.views.explanations import (
     ENDS,
@@ -189,8 +189,10 @@ def _progress(snapshot: Snapshot, now: datetime) -> Iterator[str]:
     progress = status.progress
     if progress is None or not progress.round:
         return
-    if progress.slow_transfer_percent is not None:
-        yield upper_first(recommend_compression(progress.slow_transfer_percent))
+    labels = snapshot.sites or {}
+    if progress.idle is not None:
+        worker = labels.get(progress.idle.worker, progress.idle.worker)
+        yield upper_first(describe_idle_time(progress.idle, worker))
     if status.phase not in _PHASES:
         return
     if progress.metric_display:
@@ -204,7 +206,6 @@ def _progress(snapshot: Snapshot, now: datetime) -> Iterator[str]:
         yield f"The coordinator last reported round {progress.round}, {_ago(reported, now)}"
     elif status.coordinator.ready:
         outlook = round_outlook(progress)
-        labels = snapshot.sites or {}
         yield from describe_forecast(progress.round, outlook, progress.seconds_left, labels)
     if progress.late:
         yield f"{count(progress.late, 'update')} arrived late"

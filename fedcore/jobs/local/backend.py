@@ -21,7 +21,7 @@ from fedcore.protocol.run_files import COMMAND_LINE, EVENTS, HUB_REQUEST, JOB
 from fedcore.reporting.advice import describe_speed
 from fedcore.reporting.shared_phrases import describe_progress
 from fedcore.reporting.views.durations import span
-from fedcore.reporting.views.explanations import AdvisedCommand, Remark
+from fedcore.reporting.views.explanations import AdvisedCommand, Remark, upper_first
 from fedcore.reporting.views.final_message import explain_end
 from fedcore.reporting.write_report import read_summary
 from fedcore.runs.caveats import describe_caveats
@@ -233,7 +233,7 @@ def explain_bucket(url: str) -> list[Remark]:
     if has_end:
         end = (summary.phase, summary.reason, summary.message)
         remark = explain_end(url, *end, done, summary.duration_s, _command_without_directory)
-        notes = [*describe_caveats(summary), *describe_speed(summary)]
+        notes = [*describe_caveats(summary), *map(upper_first, describe_speed(summary))]
         return [remark, *map(Remark, notes)]
     # Only the time of the last commit shows whether its coordinator is running.
     ago = span(max((now - written_at).total_seconds(), 0))

@@ -18,6 +18,7 @@ from fedcore.spec.status import (
     MISSING_CHARS,
     AwaitedWorker,
     BestRound,
+    IdleStatus,
     MetricValue,
     MissingWorkers,
     OpenRound,
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
 
+    from fedcore.protocol.idle_time import IdleTime
     from fedcore.protocol.progress_response import Progress, RoundOutlook
     from fedcore.spec import Status
     from fedcore_operator.api.job import Job, StoredJob
@@ -203,7 +205,7 @@ def _progress_status(poll: ProgressPoll) -> ProgressStatus:
             )
             for closed in progress.recent_rounds
         ),
-        slow_transfer_percent=progress.slow_transfer_percent,
+        idle=_idle_status(progress.idle),
         slowest_workers=tuple(
             SlowWorker(
                 worker=one_line(str(slow.get("worker", "")))[:128],
@@ -276,6 +278,18 @@ def format_best(metric: str | None, version: int | None, value: float | None) ->
     if metric is None or not _is_valid_name(metric) or version is None or not _format_number(value):
         return None
     return BestRound(round=_limit_count(version), metric=metric, value=_format_number(value))
+
+
+def _idle_status(idle: IdleTime | None) -> IdleStatus | None:
+    if idle is None:
+        return None
+    return IdleStatus(
+        percent=idle.percent,
+        cause=idle.cause.value,
+        cause_percent=idle.cause_percent,
+        worker=one_line(idle.worker)[:128],
+        could_compress=idle.could_compress,
+    )
 
 
 def _train_metrics(closed: Mapping[str, Any]) -> tuple[MetricValue, ...]:

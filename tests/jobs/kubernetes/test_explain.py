@@ -338,7 +338,13 @@ def test_a_job_without_a_node_is_stopped_before_it_is_changed():
     assert "Stop the job" not in told(failed("StartupDeadlineExceeded", problems=problems))
 
 
-def test_slow_transfers_name_the_setting():
-    advice = "took 80% of the rounds' time; to shorten them in a new job, set transport.compression"
-    assert advice in told(running(progress={"round": 2, "slowTransferPercent": 80}))
+def test_idle_time_is_named_with_its_cause_and_remedy():
+    idle = {"percent": 80, "cause": "link", "causePercent": 70, "couldCompress": True}
+    text = told(running(progress={"round": 2, "idle": idle}))
+    assert "not training for 80% of the rounds' time; the largest cause, with 70%," in text
+    assert "set transport.compression to true" in text
+    newer = idle | {"cause": "weather"}
+    assert "80% of the rounds' time (weather)" in told(
+        running(progress={"round": 2, "idle": newer})
+    )
     assert "transport.compression" not in told(running(progress={"round": 2}))

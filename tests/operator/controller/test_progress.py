@@ -42,12 +42,23 @@ def test_all_fields():
         "metricsVersion": 6,
         "recentRounds": [{"round": 6, "seconds": "1.25", "accepted": 4, "required": 3, "late": 0}],
         "slowestWorkers": [{"worker": "worker-2", "round": 6, "seconds": "1.4"}],
-        "slowTransferPercent": None,
+        "idle": None,
         "missing": [],
         "openRound": None,
         "secondsLeft": None,
         "siteReports": [],
         "observedTime": "2026-11-25T12:00:00Z",
+    }
+
+
+def test_the_cause_of_idle_time_is_passed_on():
+    idle = {"percent": 50, "cause": "link", "cause_percent": 40, "worker": "worker-2"}
+    assert after(make_poll(age=0, idle=idle)).idle.to_api() == {
+        "percent": 50,
+        "cause": "link",
+        "causePercent": 40,
+        "worker": "worker-2",
+        "couldCompress": False,
     }
 
 

@@ -2,7 +2,9 @@
 
 import pytest
 
-from fedcore.coordinator.transfer_watch import TransferWatch
+from fedcore.coordinator.compression_watch import CompressionWatch
+from fedcore.coordinator.idle_watch import IdleWatch
+from fedcore.protocol.idle_time import IdleTime
 from fedcore.spec import Spec
 from tests.reference.compare import check
 from tests.reference.jobs import Faults, Scenario, expand
@@ -12,38 +14,21 @@ COMPRESSED = {"transport": {"compression": True}}
 
 def watch(**sections):
     job = {"task": {"entrypoint": "a:b"}, "rounds": 1, "workers": {"replicas": 4}}
-    return TransferWatch(Spec.model_validate(job | sections))
+    return CompressionWatch(Spec.model_validate(job | sections))
 
 
 @pytest.mark.parametrize(
-    ("transfers", "round_seconds", "sections", "percent"),
+    ("sections", "could_compress"),
     [
-        pytest.param([("a", 30), ("a", 40)], 100, {}, 70, id="down and up"),
-        pytest.param([("a", 30), ("b", 40)], 100, {}, None, id="at the same time"),
-        pytest.param([("a", 50)], 100, {}, None, id="half"),
-        pytest.param([("a", 300)], 100, {}, 100, id="begun in an earlier round"),
-        pytest.param([("a", 2)], 3, {}, None, id="a short job"),
-        pytest.param([("a", 70)], 100, COMPRESSED, None, id="already compressed"),
+        pytest.param({}, True, id="plain"),
+        pytest.param(COMPRESSED, False, id="already compressed"),
         pytest.param(
-            [("a", 70)],
-            100,
-            {"strategy": {"entrypoint": "a:b", "methods": ["count"]}},
-            None,
-            id="would be refused",
+            {"strategy": {"entrypoint": "a:b", "methods": ["count"]}}, False, id="would be refused"
         ),
     ],
 )
-def test_compression_is_recommended_only_where_it_helps(
-    transfers, round_seconds, sections, percent
-):
-    job = watch(**sections)
-    job.add("a", 1000)  # the initial weights
-    for _ in range(2):
-        job.open_round()
-        for worker, seconds in transfers:
-            job.add(worker, seconds)
-        job.close_round(round_seconds)
-    assert job.slow_percent == percent
+def test_compression_is_recommended_only_where_it_is_possible(sections, could_compress):
+    assert watch(**sections).could_compress is could_compress
 
 
 @pytest.mark.parametrize(
@@ -81,18 +66,17 @@ def test_a_site_that_masked_compression_may_round_away_is_named(mode, compressio
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("strategy", "percent"), [("Steered", 100), ("Drifting", None), ("Maximum", None)]
+    ("strategy", "is_recommended"), [("Steered", True), ("Drifting", False), ("Maximum", False)]
 )
 def test_compression_is_not_recommended_for_requests_that_it_would_refuse(
-    monkeypatch, strategy, percent
+    monkeypatch, strategy, is_recommended
 ):
-    def close_slow_round(job, _seconds, close=TransferWatch.close_round):
-        job.add("worker-0", 60)
-        close(job, 60)
+    def find_slow_link(_watch, *, could_compress):
+        return IdleTime(percent=90, cause="link", cause_percent=90, could_compress=could_compress)
 
-    monkeypatch.setattr(TransferWatch, "close_round", close_slow_round)
+    monkeypatch.setattr(IdleWatch, "find_cause", find_slow_link)
     spec = expand({"rounds": 1, "strategy.entrypoint": f"tests.reference.strategies:{strategy}"})
     spec |= {"strategy.methods": ["train"], "task.parameters": {"traits": "", "odd": ""}}
     events = check(Scenario(0, spec, Faults())).events
     (closed,) = (event for event in events if event["event"] == "round_closed")
-    assert closed.get("slow_transfer_percent") == percent
+    assert closed["idle"]["could_compress"] is is_recommended

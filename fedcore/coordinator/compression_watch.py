@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from fedcore.protocol.conflicts import COMPRESSION, find_conflict
@@ -14,19 +13,17 @@ from fedcore.spec.quorum import sample_size
 if TYPE_CHECKING:
     from fedcore.spec import Spec
 
-_MIN_SECONDS = 10.0
-"""Transfers that take less in all are not worth a remark."""
 _UNUSED_BITS = 4
 """Half a step can be as much as ``2**(4 - bits)`` of the largest term, as exponents are coarse."""
 
 
-class TransferWatch:
-    """Compares the time of transfers with that of the rounds, since the coordinator started.
-
-    A download ends here once the network's buffers have taken it, so the times are lower bounds.
+class CompressionWatch:
+    """Follows a job's rounds since the coordinator started.
 
     Attributes
     ----------
+    could_compress : bool
+        Whether the job has no compression, and nothing so far stands in its way.
     uncompressed : set of Uncompressed
         Why a job with compression still transfers some weights in full.
     """
@@ -34,46 +31,18 @@ class TransferWatch:
     def __init__(self, spec: Spec) -> None:
         self.uncompressed = _find_uncompressed(spec)
         is_allowed = find_conflict([*options_of(spec), COMPRESSION]) is None
-        self._could_compress = is_allowed and not spec.transport.compression
-        self._seconds_by_worker: dict[str, float] = defaultdict(float)
-        self._transfer_seconds = 0.0
-        self._round_seconds = 0.0
+        self.could_compress = is_allowed and not spec.transport.compression
         self._encoding = spec.encoding
         self._samples_by_worker: dict[str, int] = {}
 
-    def open_round(self) -> None:
-        """Forget the last round, and transfers outside of rounds, such as the initial weights."""
-        self._seconds_by_worker.clear()
+    def open_round(self, *, is_model_update: bool) -> None:
+        """Begin a round. Compression would refuse a request for anything but a model update."""
         self._samples_by_worker.clear()
-
-    def rule_out_compression(self) -> None:
-        """Note that the job's strategy has made a request that compression would refuse."""
-        self._could_compress = False
-
-    def add(self, worker: str, seconds: float) -> None:
-        """Count an upload or a download."""
-        self._seconds_by_worker[worker] += seconds
+        self.could_compress &= is_model_update
 
     def accept(self, worker: str, samples: int) -> None:
         """Note the weight of an update in this round's sum."""
         self._samples_by_worker[worker] = samples
-
-    def close_round(self, seconds: float) -> None:
-        """Count a round of this duration."""
-        # Workers transfer at the same time, so a round waits only for the slowest link.
-        longest = max(self._seconds_by_worker.values(), default=0.0)
-        # A straggler's transfer may have begun in an earlier round.
-        self._transfer_seconds += min(longest, seconds)
-        self._round_seconds += seconds
-
-    @property
-    def slow_percent(self) -> int | None:
-        """The transfers' share of the time, if it is over half and they could be compressed."""
-        if not self._could_compress or self._transfer_seconds < _MIN_SECONDS:
-            return None
-        if self._transfer_seconds <= self._round_seconds / 2:
-            return None
-        return round(100 * self._transfer_seconds / self._round_seconds)
 
     @property
     def outweighed(self) -> list[str]:
