@@ -29,6 +29,7 @@ COMMAND = (sys.executable, "-P", "-m", _MAIN)
 have the name of a library."""
 
 _PASSED_ON = {
+    "FEDCORE_BBR",
     "FEDCORE_BUCKET_RETRY_SECONDS",
     "FEDCORE_DATA",
     "FEDCORE_METRICS_MONITORED",

@@ -9,6 +9,7 @@ from contextlib import closing
 
 import pytest
 
+from fedcore._util import congestion
 from fedcore.supervision.processes import Process, child_environment, start_process
 from fedcore.supervision.signals import SignalWaiter
 from fedcore.supervision.supervisor import Exited
@@ -44,6 +45,10 @@ def ended(process: Process) -> Exited:
     return process.reap()
 
 
+def test_a_site_or_hub_that_turns_off_bbr_does_so_for_its_children():
+    assert child_environment({congestion.SWITCH: "0"}, {})[congestion.SWITCH] == "0"
+
+
 def test_child_environment_keeps_what_was_meant_for_the_runner_from_the_child():
     inherited = {
         "PATH": "/bin",
@@ -64,7 +69,7 @@ def test_child_environment_keeps_what_was_meant_for_the_runner_from_the_child():
 
 @pytest.mark.slow
 def test_an_end_has_the_exit_code_and_the_last_line_of_the_coordinators_log(started):
-    exited = ended(started("coordinator", "--port", "nowhere", name="coordinator"))
+    exited = ended(started("coordinator", "--job", "job.yaml", name="coordinator"))
     assert (exited.name, exited.exit_code, exited.reason) == ("coordinator", 2, "")
     assert exited.message.startswith("error: --")
 
