@@ -30,6 +30,8 @@ managedNodeGroups:
     desiredCapacity: 2
     privateNetworking: true
     disablePodIMDS: true
+    preBootstrapCommands: &bbr             # TCP's BBR keeps a long link busy although it loses packets; pods inherit it
+      - echo net.ipv4.tcp_congestion_control=bbr > /etc/sysctl.d/90-bbr.conf && sysctl --load /etc/sysctl.d/90-bbr.conf || true
   - name: spot                             # workers without a GPU
     amiFamily: AmazonLinux2023
     instanceTypes: [m7i.xlarge, m6i.xlarge, m6a.xlarge, m5.xlarge]     # several types, so that spot capacity is more likely
@@ -40,6 +42,7 @@ managedNodeGroups:
     volumeSize: 60
     privateNetworking: true
     disablePodIMDS: true
+    preBootstrapCommands: *bbr
   - name: gpu-spot                         # workers with a GPU; empty until you scale it up
     amiFamily: AmazonLinux2023
     instanceTypes: [g5.xlarge, g4dn.xlarge]
@@ -50,5 +53,6 @@ managedNodeGroups:
     volumeSize: 80                         # the worker image with PyTorch is large
     privateNetworking: true
     disablePodIMDS: true
+    preBootstrapCommands: *bbr
     taints:
       - {key: nvidia.com/gpu, value: "true", effect: NoSchedule}

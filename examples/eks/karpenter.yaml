@@ -15,6 +15,9 @@ spec:
   blockDeviceMappings:
     - deviceName: /dev/xvda
       ebs: {volumeType: gp3, volumeSize: 60Gi, encrypted: true, deleteOnTermination: true}     # the worker image with PyTorch is large
+  userData: |                              # TCP's BBR, as on the node groups
+    #!/bin/bash
+    echo net.ipv4.tcp_congestion_control=bbr > /etc/sysctl.d/90-bbr.conf && sysctl --load /etc/sysctl.d/90-bbr.conf || true
 ---
 apiVersion: karpenter.sh/v1
 kind: NodePool

@@ -190,6 +190,23 @@ def test_names_in_the_page_are_those_in_the_files():
     ]
 
 
+def test_all_nodes_that_take_commands_get_bbr():
+    setting = "net.ipv4.tcp_congestion_control=bbr"
+    (cluster,) = documents(REPOSITORY / "examples/eks/cluster.yaml")
+    for group in cluster["managedNodeGroups"]:
+        assert setting in "".join(group["preBootstrapCommands"])
+    node_class, _ = documents(REPOSITORY / "examples/eks/karpenter.yaml")
+    assert setting in node_class["spec"]["userData"]
+
+
+@pytest.mark.parametrize("folder", ["examples/eks", "examples/eks/auto-mode"])
+def test_the_fast_disk_has_the_name_and_the_price_that_the_page_gives(folder):
+    (storage_class,) = documents(REPOSITORY / folder / "fast-disk.yaml")
+    further_mib = int(storage_class["parameters"]["throughput"]) - 125
+    assert f"`{storage_class['metadata']['name']}`" in TEXT
+    assert f"${0.04 * further_mib:.0f} a month" in TEXT
+
+
 def test_all_examples_use_one_region_that_offers_their_instance_types():
     """eksctl stops unless two zones offer every instance type of a cluster file."""
     examples = [

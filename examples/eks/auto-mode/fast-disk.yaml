@@ -1,0 +1,11 @@
+# A StorageClass for the volumes of large models, with EKS Auto Mode; see docs/guides/eks.md. Each volume costs about $25 a month more.
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata:
+  name: fedcore-fast
+provisioner: ebs.csi.eks.amazonaws.com
+parameters:
+  type: gp3
+  encrypted: "true"
+  throughput: "750"                        # MiB/s instead of 125; the most that gp3's included 3,000 IOPS allow
+volumeBindingMode: WaitForFirstConsumer
