@@ -82,3 +82,11 @@ def timeline(
     script = ScriptTimes(evaluate_s=evaluate_s, checkpoint_s=checkpoint_s)
     hardware = Hardware(disk_mb_per_s=rate, limit_mb=limit_mb, mbit=mbit, rtt_ms=rtt_ms)
     report(measure_timeline(workload, script, hardware, Comparison(checkout, repeats, timeout_s)))
+
+
+@app.command()
+def bottlenecks(kind: JobKind = "plain", *, timeout_s: TimeoutSeconds = 1200) -> None:
+    """Check that `fedcore why` names a slow link, evaluation and slow disks. Needs root."""
+    from bench.disks.bottlenecks import measure_bottlenecks
+
+    report(measure_bottlenecks(kind, timeout_s))

@@ -55,7 +55,8 @@ def measure_timeline(
     return workload._asdict() | script._asdict() | hardware._asdict() | figures
 
 
-def _script_job(workload: Workload, script: ScriptTimes) -> dict[str, Any]:
+def script_job(workload: Workload, script: ScriptTimes) -> dict[str, Any]:
+    """Return the spec of a job that runs the script."""
     spec = workload.spec()
     arguments = [str(value) for value in (workload.mb, workload.train_s, script.evaluate_s)]
     spec["task"] = {
@@ -72,7 +73,7 @@ def _run(workload: Workload, script: ScriptTimes, hardware: Hardware) -> Figures
         disks = [stack.enter_context(hardware.site_disk(workload)) for _ in range(workload.sites)]
         job = stack.enter_context(
             start_job(
-                _script_job(workload, script),
+                script_job(workload, script),
                 links=stack.enter_context(hardware.links(workload)),
                 coordinator_volume=coordinator_disk.path,
                 coordinator_launcher=stack.enter_context(limiting_memory(hardware.limit_mb)),

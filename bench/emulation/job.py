@@ -54,6 +54,13 @@ class Mark(NamedTuple):
         return self.ended - self.began
 
 
+def read_marks(file: Path, activity: str) -> list[Mark]:
+    """Return the marks of one activity that a site has written so far."""
+    *complete_lines, _ = file.read_text("utf-8").split("\n")
+    marks = [Mark(**json.loads(line)) for line in complete_lines]
+    return [mark for mark in marks if mark.activity == activity]
+
+
 class EmulatedSite(NamedTuple):
     """A worker, and the files that it writes for the benchmark."""
 
@@ -63,9 +70,7 @@ class EmulatedSite(NamedTuple):
     marks_file: Path
 
     def marks(self, activity: str) -> list[Mark]:
-        *complete_lines, _ = self.marks_file.read_text("utf-8").split("\n")
-        marks = [Mark(**json.loads(line)) for line in complete_lines]
-        return [mark for mark in marks if mark.activity == activity]
+        return read_marks(self.marks_file, activity)
 
     def training(self, round_number: int) -> list[Mark]:
         return [mark for mark in self.marks("train") if mark.round == round_number]

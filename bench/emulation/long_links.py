@@ -45,6 +45,17 @@ _TUN_F_CSUM = 0x01
 _TUN_F_TSO4 = 0x02
 
 
+class Route(NamedTuple):
+    """The congestion control of the route at both ends."""
+
+    congestion_control: str = "cubic"
+    is_locked: bool = False
+    """Whether the kernel refuses a socket's request for another one."""
+
+
+_CUBIC = Route()
+
+
 class LongLinks(NamedTuple):
     """The way to use the links."""
 
@@ -55,9 +66,7 @@ class LongLinks(NamedTuple):
 
 
 @contextlib.contextmanager
-def long_links(
-    sites: int, shape: LinkShape, congestion_control: str = "cubic"
-) -> Iterator[LongLinks]:
+def long_links(sites: int, shape: LinkShape, route: Route = _CUBIC) -> Iterator[LongLinks]:
     """Provide a link for each site inside a ``with`` block, after `enter_namespaces`."""
     with (
         _network_namespace() as holder_pid,
@@ -66,13 +75,13 @@ def long_links(
     ):
         # The coordinator's side.
         addresses = [f"10.77.0.{site + 1}" for site in range(sites)]
-        _configure([], _COORDINATOR_DEVICE, addresses, congestion_control)
+        _configure([], _COORDINATOR_DEVICE, addresses, route)
 
         # The sites' side.
         at_sites = ["nsenter", "--net", f"--target={holder_pid}"]
         run("ip", "link", "set", _SITES_DEVICE, "netns", holder_pid)
         run(*at_sites, "ip", "link", "set", "lo", "up")
-        _configure(at_sites, _SITES_DEVICE, [SITES_ADDRESS], congestion_control)
+        _configure(at_sites, _SITES_DEVICE, [SITES_ADDRESS], route)
 
         with running_device(LinkCarrier(coordinator_end, sites_end, shape).serve):
             yield LongLinks(at_sites, addresses)
@@ -101,12 +110,12 @@ def _tun_device(name: str) -> Iterator[int]:
         os.close(descriptor)
 
 
-def _configure(side: list[str], device: str, addresses: list[str], congestion_control: str) -> None:
+def _configure(side: list[str], device: str, addresses: list[str], route: Route) -> None:
     """Set up one end of the links. The words of ``side`` run a command in its namespace."""
     for address in addresses:
         run(*side, "ip", "address", "add", f"{address}/32", "dev", device)
     run(*side, "ip", "link", "set", device, "txqueuelen", _DEVICE_QUEUE_PACKETS, "up")
-    # The route overrides the machine's default. It has no `lock`, so a connected socket can still
-    # ask for another algorithm.
-    run(*side, "ip", "route", "add", _SUBNET, "dev", device, "congctl", congestion_control)
+    # The route overrides the machine's default.
+    control = ["lock", route.congestion_control] if route.is_locked else [route.congestion_control]
+    run(*side, "ip", "route", "add", _SUBNET, "dev", device, "congctl", *control)
     run(*side, "sysctl", "--quiet", *_TCP_SETTINGS)

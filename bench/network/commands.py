@@ -1,5 +1,6 @@
 """The commands that measure transfers."""
 
+from pathlib import Path
 from typing import Annotated, Literal
 
 import typer
@@ -21,9 +22,12 @@ from bench.harness.options import (
     Tls,
     TrainSeconds,
     Workers,
+    python_with,
 )
 
 app = typer.Typer()
+
+LossPercent = Annotated[float, typer.Option(min=0, max=50, help="Lost packets, in each direction.")]
 
 
 @app.command()
@@ -95,15 +99,17 @@ def network(
     mb: Megabytes = 20,
     mbit: LinkMbit = 100,
     rtt_ms: RoundTripMs = 80,
-    loss_percent: Annotated[
-        float, typer.Option(min=0, max=50, help="Lost packets, in each direction.")
-    ] = 0.1,
+    loss_percent: LossPercent = 0.1,
     congestion_control: Annotated[
         str, typer.Option(help="The default of the route. A process may ask for another.")
     ] = "cubic",
+    locked: Annotated[
+        bool, typer.Option("--locked", help="Refuse a process that asks for another.")
+    ] = False,
     streams: Annotated[
         int, typer.Option(min=0, help="Also time one plain TCP stream, and so many; 0 for neither.")
     ] = 8,
+    flower: Annotated[Path | None, python_with("flwr, to time its round too")] = None,
     rounds: Rounds = 2,
     repeats: Repeats = 3,
     checkout: OtherCheckout = None,
@@ -112,11 +118,34 @@ def network(
     """Measure download and upload over a long link that loses packets. Needs root."""
     from bench.emulation.comparison import Comparison
     from bench.emulation.link_carrier import LinkShape
-    from bench.network.throughput import measure_throughput
+    from bench.emulation.long_links import Route
+    from bench.network.throughput import Peers, measure_throughput, one_site
 
     link = LinkShape(down_mbit=mbit, up_mbit=mbit, rtt_ms=rtt_ms, loss_percent=loss_percent)
     comparison = Comparison(checkout, repeats, timeout_s)
-    report(measure_throughput(mb, link, congestion_control, streams, rounds, comparison))
+    route = Route(congestion_control, is_locked=locked)
+    peers = Peers(streams, flower and flower.absolute())
+    report(measure_throughput(one_site(mb, rounds), link, route, peers, comparison))
+
+
+@app.command()
+def network_hub(
+    *,
+    mb: Megabytes = 20,
+    mbit: LinkMbit = 100,
+    rtt_ms: RoundTripMs = 80,
+    loss_percent: LossPercent = 0.1,
+    rounds: Rounds = 2,
+    repeats: Repeats = 3,
+    timeout_s: TimeoutSeconds = 1200,
+) -> None:
+    """Measure the same between a hub and a site, with BBR and without. Needs root."""
+    from bench.emulation.link_carrier import LinkShape
+    from bench.network.hub_throughput import measure_hub_throughput
+    from bench.network.throughput import one_site
+
+    link = LinkShape(down_mbit=mbit, up_mbit=mbit, rtt_ms=rtt_ms, loss_percent=loss_percent)
+    report(measure_hub_throughput(one_site(mb, rounds), link, repeats, timeout_s))
 
 
 @app.command()

@@ -16,7 +16,7 @@ import subprocess
 import time
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import psutil
@@ -26,6 +26,9 @@ from bench.harness.figures import summarize, tell
 from bench.harness.job import temporary_folder
 from bench.rounds.overhead import WARM_UP, rounds_for, run_rounds
 from tests.support.ports import free_port
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
 
 _APP = Path(__file__).with_name("flower_app")
 _LEGACY_SCRIPT = Path(__file__).with_name("flower_legacy.py")
@@ -71,12 +74,15 @@ def _flower_version(python: Path) -> str:
 class FlowerJob:
     """The processes of one job in Flower, which keep their files in ``folder``."""
 
-    def __init__(self, python: Path, folder: Path, megabytes: float) -> None:
+    def __init__(
+        self, python: Path, folder: Path, megabytes: float, host: str = "127.0.0.1"
+    ) -> None:
         self._python = python
         self._folder = folder
         self._megabytes = megabytes
+        self._host = host
         self._port = free_port()
-        self._address = f"127.0.0.1:{self._port}"
+        self._address = f"{host}:{self._port}"
         self._processes: list[psutil.Popen] = []
         initial = random_model(megabytes)
         self._tensor_names = list(initial)
@@ -102,13 +108,17 @@ class FlowerJob:
         self._start("user", "flwr", "run", _APP, "bench", "--stream", config).wait(_TIMEOUT_SECONDS)
         return self._checked_round_seconds(workers, rounds)
 
-    def time_legacy(self, workers: int, rounds: int) -> float:
-        """Return the seconds of a round with ``start_server`` and ``start_client``."""
+    def time_legacy(self, workers: int, rounds: int, at_clients: Sequence[str] = ()) -> float:
+        """Return the seconds of a round with ``start_server`` and ``start_client``.
+
+        The words of ``at_clients`` run a command where the clients are.
+        """
         script = (self._python, "-I", _LEGACY_SCRIPT)
         server = self._start("server", *script, "server", self._address, workers, WARM_UP + rounds)
         self._wait_until_listening(server)
         for index in range(workers):
-            self._start(f"client-{index}", *script, "client", self._address, STEP * (index + 1))
+            step = STEP * (index + 1)
+            self._start(f"client-{index}", *at_clients, *script, "client", self._address, step)
         server.wait(_TIMEOUT_SECONDS)
         return self._checked_round_seconds(workers, rounds)
 
@@ -139,7 +149,7 @@ class FlowerJob:
     def _wait_until_listening(self, server: psutil.Popen) -> None:
         deadline = time.monotonic() + _TIMEOUT_SECONDS
         while server.poll() is None and time.monotonic() < deadline:
-            with suppress(OSError), socket.create_connection(("127.0.0.1", self._port)):
+            with suppress(OSError), socket.create_connection((self._host, self._port)):
                 return
             time.sleep(0.1)
         raise SystemExit(f"Flower's server did not start: {self._end_of_log()}")

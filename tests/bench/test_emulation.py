@@ -62,6 +62,15 @@ def test_no_transfer_is_faster_than_its_link():
 
 
 @pytest.mark.long
+def test_a_hub_and_a_site_are_measured_with_and_without_bbr():
+    link = ["--mbit", 10, "--rtt-ms", 10]
+    found = bench("network-hub", "--mb", 0.5, *link, needs=[LINKS_NEED])
+    for figures in (found, found["control"]):
+        assert 0 < figures["download_mbit"] < 10
+        assert 0 < figures["upload_mbit"] < 10
+
+
+@pytest.mark.long
 def test_many_sites_take_longer_than_the_limit_of_their_links():
     job = ["--sites", 2, "--mb", 0.2, "--train-s", 0.2]
     found = bench("many-sites", *job, "--checkout", ROOT, needs=[LINKS_NEED])

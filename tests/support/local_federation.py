@@ -56,12 +56,12 @@ def write_project(folder: Path, spec: Mapping[str, Any], files: Mapping[str, str
 class LocalFederation:
     """A hub and its sites, each with a generated table. Nothing runs until it is started."""
 
-    def __init__(self, folder: Path, sites: Sequence[str]) -> None:
+    def __init__(self, folder: Path, sites: Sequence[str], host: str = "127.0.0.1") -> None:
         self.folder = folder
         self.sites = sites
         self.hub = HubDirectory(folder / HUB)
         self.invitation = self.hub.create(
-            f"https://127.0.0.1:{free_port()}", sites, folder / "federation.invitation"
+            f"https://{host}:{free_port()}", sites, folder / "federation.invitation"
         )
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         for site in sites:
@@ -86,8 +86,8 @@ class LocalFederation:
         """Queue the job in a file."""
         return add_job(self.hub, RunRequest(file), TerminalMessenger())
 
-    def start(self, name: str) -> None:
-        """Start the hub or a site. Its output is appended to NAME.log."""
+    def start(self, name: str, prefix: Sequence[str] = ()) -> None:
+        """Start the hub or a site, after the words of a prefix. Its output goes to NAME.log."""
         words, home = (
             (("hub", "serve", "--page-port=0"), "")
             if name == HUB
@@ -95,7 +95,7 @@ class LocalFederation:
         )
         with (self.folder / f"{name}.log").open("ab") as log:
             self.processes[name] = subprocess.Popen(
-                [*COMMAND, *words],
+                [*prefix, *COMMAND, *words],
                 cwd=self.folder / home,
                 env=child_environment(os.environ, {}),
                 stdin=subprocess.DEVNULL,
