@@ -13,7 +13,9 @@ third part to 0, after which the block is what it would be if nobody had the cla
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import replace
+from numbers import Integral
 from typing import TYPE_CHECKING
 
 from fedcore.metrics.errors import MetricInputError
@@ -24,7 +26,7 @@ from fedcore.protocol.interval_types import NoInterval
 from fedcore.protocol.messages import MAX_SUM_NAME_CHARS
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable, Iterable, Mapping, Sequence
+    from collections.abc import Hashable, Iterable, Sequence
 
     from fedcore.metrics.registry import ClassLayout, Entries, StatisticKind
     from fedcore.protocol.interval_types import ClassResult
@@ -68,6 +70,11 @@ def empty_statistic(kind: str, names: Iterable[str]) -> Statistic:
     if len(statistic.shape) > _MAX_SHAPE_CHARS:
         raise MetricInputError("the names of the classes are too long; abbreviate them")
     return statistic
+
+
+def is_map_of_labels(labels: object) -> bool:
+    """Return whether an argument maps whole numbers to something."""
+    return isinstance(labels, Mapping) and all(isinstance(label, Integral) for label in labels)
 
 
 def named_labels(labels: Mapping[int, str | None]) -> dict[int, str]:

@@ -31,8 +31,10 @@ from fedcore.metrics.classes import (
     PEOPLE,
     PREDICTED_PEOPLE,
     add_cases,
+    count_cases,
     count_people_once,
     empty_statistic,
+    is_map_of_labels,
     named_labels,
     read_blocks,
 )
@@ -199,10 +201,7 @@ def mean_average_precision(
 
 def _number_classes(labels: Any) -> dict[int, int]:
     """Return the number of each label's block, or `_LEFT_OUT` if it has the name None."""
-    is_valid = isinstance(labels, Mapping) and all(
-        isinstance(label, int | np.integer) for label in labels
-    )
-    if not is_valid or not 0 < len(named_labels(labels)) <= MAX_CLASSES:
+    if not is_map_of_labels(labels) or not 0 < len(named_labels(labels)) <= MAX_CLASSES:
         raise MetricInputError(
             f'labels must name 1 to {MAX_CLASSES} classes by their label, as in {{1: "nodule"}}'
         )
@@ -447,7 +446,7 @@ def _make_kind(bins: DetectionBins) -> StatisticKind:
         resolution=partial(_resolution, bins),
         reveals_scores=True,
         interval=NoInterval.MACRO_AVERAGE,
-        observations=lambda entries, _classes: entries.get(CASES, 0),
+        observations=lambda entries, _classes: count_cases(entries, unit=1),
         layout=layout,
         of_patient=partial(count_people_once, layout=layout, unit=1),
     )

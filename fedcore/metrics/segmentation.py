@@ -16,7 +16,7 @@ from fedcore.metrics.class_means import (
     class_result,
     read_count,
 )
-from fedcore.metrics.classes import CASES, empty_statistic, named_labels
+from fedcore.metrics.classes import CASES, empty_statistic, is_map_of_labels, named_labels
 from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.inputs import (
     IGNORED_LABEL,
@@ -131,19 +131,13 @@ def _read_names(
             raise MetricInputError("channels must be a list with the name of each channel")
         return [name for name in channels if name is not None]
     if channels is None and labels is not None:
-        if not _is_map_of_labels(labels):
+        if not is_map_of_labels(labels) or min(labels, default=0) < 0:
             raise MetricInputError('labels must map whole numbers to names, as in {1: "liver"}')
         return list(named_labels(labels).values())
     raise MetricInputError(
         'dice needs either labels={1: "liver", ...} for label maps, or channels=["tumor", ...] '
         "for masks with a channel for each class"
     )
-
-
-def _is_map_of_labels(labels: object) -> bool:
-    if not isinstance(labels, Mapping):
-        return False
-    return all(isinstance(label, int | np.integer) and label >= 0 for label in labels)
 
 
 def _count_labels(

@@ -446,8 +446,8 @@ def entries_of_patient(statistic: Statistic, sums: PatientSums) -> Entries:
 
 def has_named_classes(text: str) -> bool:
     """Return whether a statistic in a message is reported by class. Only its kind is read."""
-    name, _, _ = text.partition("/")
-    return name in KINDS and KINDS[name].layout is not None
+    kind = _kind_in(text)
+    return kind is not None and kind.layout is not None
 
 
 def reveals_scores(text: str) -> bool:
@@ -455,5 +455,10 @@ def reveals_scores(text: str) -> bool:
 
     Only the kind at the start of the text is read, so a shape will do, and nothing is rejected.
     """
+    kind = _kind_in(text)
+    return kind is not None and kind.reveals_scores
+
+
+def _kind_in(text: str) -> StatisticKind | None:
     name, _, _ = text.partition("/")
-    return name in KINDS and KINDS[name].reveals_scores
+    return KINDS.get(name)
