@@ -30,17 +30,27 @@ import sys, fedcore
 
 class Memory:
     def state_dict(self):
+        self.was_saved = True
         return {"rows": rows}
     def load_state_dict(self, state):
         pass
 
+def steps(epoch):
+    yield from range(4)
+    # Round 2 goes on until the worker can afford another checkpoint.
+    while epoch == 1 and not memory.was_saved:
+        time.sleep(0.1)
+        yield 4
+
 rows = copy_rows(*sys.argv[1:])
 model = {"w": np.zeros(1)}
-for epoch in fedcore.epochs(3, model, Memory(), samples=120):
-    for step in fedcore.batches(range(4)):
+memory = Memory()
+for epoch in fedcore.epochs(3, model, memory, samples=120):
+    memory.was_saved = False
+    for step in fedcore.batches(steps(epoch)):
         model["w"] += 1
-        if (epoch, step) == (1, 3):
-            wait_if_held(sys.argv[2])
+    if epoch == 1:
+        wait_if_held(sys.argv[2])
 """
 _PRIVATE_TASK = """
 from fedcore.tasks import Trained

@@ -94,6 +94,25 @@ def test_slow_saving_takes_three_percent_of_the_time(tmp_path, clock):
     assert saving_times(tmp_path, clock, 2500, saving_seconds=30) == ([300, 1330, 2360], True)
 
 
+def test_the_cost_of_saving_is_remembered_between_rounds(tmp_path, clock):
+    work = new_process(tmp_path)
+    saved_in = []
+
+    def get_state():
+        saved_in.append(activity.round)
+        clock.now += 100
+        return STATE
+
+    for number in range(1, 14):
+        activity = Activity(number)
+        with work.checkpointing(ORDER.model_copy(update={"round": number}), activity):
+            for _ in range(600):
+                clock.now += 1
+                activity.checkpoints.offer(get_state)
+    # Each checkpoint of 100 seconds has to be earned by 3,333 seconds of training.
+    assert saved_in == [1, 7, 13]
+
+
 def test_a_new_process_goes_on_with_another_planned_fraction(tmp_path):
     assert train_until_stopped(tmp_path)
     work = WORK.model_copy(update={"fraction": 0.7, "min_fraction": 0.1, "deadline_seconds": 1})

@@ -44,23 +44,36 @@ class TrainingCheckpoint:
     activity : Activity
         It says how far the training has come and when it has to stop. It is told what was saved.
     interval_seconds : float
+    owed_seconds : float
+        The `owed_seconds` of the previous training.
     """
 
     def __init__(
-        self, path: Path, key: Callable[[], str], activity: Activity, interval_seconds: float
+        self,
+        path: Path,
+        key: Callable[[], str],
+        activity: Activity,
+        interval_seconds: float,
+        owed_seconds: float,
     ) -> None:
         self._path = path
         self._key = key
         self._activity = activity
         self._interval_seconds = interval_seconds
         self._began_at = time.monotonic()
-        self._due_at = self._began_at + interval_seconds
+        self._affordable_at = self._began_at + owed_seconds
+        self._due_at = max(self._began_at + interval_seconds, self._affordable_at)
         self._served_requests = 0
         self.was_restored = False
         self.was_offered = False
         """Whether the task has offered its state, as it does after a step."""
-        self.is_rare = False
+        self.is_rare = owed_seconds > interval_seconds
         """Whether saving takes so long that the interval has been stretched."""
+
+    @property
+    def owed_seconds(self) -> float:
+        """How much longer the worker has to train before it can afford another checkpoint."""
+        return max(self._affordable_at - time.monotonic(), 0)
 
     def open(self) -> Checkpoints:
         """Return what the task gets as `Work.checkpoints`."""
@@ -142,7 +155,9 @@ class TrainingCheckpoint:
                 saving_s=round(saving_seconds, 3),
                 interval_s=round(affordable_interval, 1),
             )
-        self._due_at = time.monotonic() + max(self._interval_seconds, affordable_interval)
+        now = time.monotonic()
+        self._affordable_at = now + affordable_interval
+        self._due_at = max(now + self._interval_seconds, self._affordable_at)
 
     def _drop(self, problem: str) -> None:
         log_event("checkpoint_lost", at="warning", round=self._activity.round, why=problem)

@@ -72,6 +72,8 @@ class WorkOnDisk(SavedWork):
         self._update_file = folder / "update"
         self._identify = identify
         self._keeps_updates = keeps_updates
+        self._owed_seconds = 0.0
+        """What a slow checkpoint has cost is not forgotten at the end of its round."""
 
     def _key(self, order: Order) -> str:
         """Identify the training of an order. Its planned fraction is no part of that."""
@@ -107,7 +109,11 @@ class WorkOnDisk(SavedWork):
     def checkpointing(self, order: Order, activity: Activity) -> Iterator[None]:
         """Give the training in this block its checkpoints."""
         checkpoint = TrainingCheckpoint(
-            self._checkpoint_file, partial(self._key, order), activity, _interval_seconds(order)
+            self._checkpoint_file,
+            partial(self._key, order),
+            activity,
+            _interval_seconds(order),
+            self._owed_seconds,
         )
         activity.checkpoints = checkpoint.open()
         try:
@@ -119,6 +125,7 @@ class WorkOnDisk(SavedWork):
                 self._suspect_checkpoint(f"{self._key(order)} {activity.resumed}".encode())
             raise
         self.has_rare_checkpoints = checkpoint.is_rare
+        self._owed_seconds = checkpoint.owed_seconds
 
     def _suspect_checkpoint(self, identity: bytes) -> None:
         """Delete a checkpoint from which the task has failed twice, without taking a step."""
