@@ -7,7 +7,8 @@ gives the same result however it is run.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING, Self
 
 import numpy as np
@@ -43,6 +44,9 @@ _TASK_PREFIX = "task/"
 _CODEC_PREFIX = "upload/"
 """Prefixes of the tensor names in a snapshot: one for ``context.state``, and one for the state of
 the codec."""
+LARGE_UPDATE_BYTES = 16 * 2**20
+"""From this size on, a worker saves its state during the upload. That takes a second request, which
+would cost a smaller update more time than it saves."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +65,14 @@ class Contribution:
     own records."""
     rows: int | None = None
     """See `fedcore.client.task_profile.ScriptNotes.rows`."""
+    save_state: Callable[[], None] | None = None
+    """Makes the client state of this update durable, if it is not yet. Until this has returned, the
+    update must not be delivered, and the client must not be used."""
+
+    @property
+    def is_large(self) -> bool:
+        """Whether this is an update that takes long to upload, and to write to a disk."""
+        return self.weights is not None and self.weights.nbytes >= LARGE_UPDATE_BYTES
 
 
 def _unchanged(report: UpdateReport) -> UpdateReport:
@@ -136,10 +148,19 @@ class Client:
         How its results are clipped and encoded.
     state_dir : Path
         Directory for the snapshots of the state. It persists across restarts.
+    may_defer_saving : callable (Order) -> bool
+        Whether to leave the state of a large update to the caller; see `Contribution.save_state`.
     """
 
-    def __init__(self, runner: TaskRunner, upload: UploadSettings, state_dir: Path) -> None:
+    def __init__(
+        self,
+        runner: TaskRunner,
+        upload: UploadSettings,
+        state_dir: Path,
+        may_defer_saving: Callable[[Order], bool] = lambda _order: False,
+    ) -> None:
         self._runner = runner
+        self._may_defer_saving = may_defer_saving
         self._upload = upload
         self._store = StateStore(state_dir, runner.run_id)
         self._state = runner.state
@@ -216,13 +237,13 @@ class Client:
             rejection = {"rejection": encoded.reason, "detail": encoded.detail[:MAX_REASON_CHARS]}
             return Contribution(report.model_copy(update=rejection))
 
-        # Save the client's state before the update is sent, because the update may count at once.
-        report = self._save_state(order, update.state, report)
         rows = read_notes(self.task).rows
         # `weights` is the update before encoding, which the site needs for its own records.
         if isinstance(encoded, SealedUpdate):
-            return Contribution(report, sealed=encoded, weights=file.body, rows=rows)
-        return Contribution(report, encoded, codec.compression, weights=file.body, rows=rows)
+            answer = Contribution(report, sealed=encoded, weights=file.body, rows=rows)
+        else:
+            answer = Contribution(report, encoded, codec.compression, weights=file.body, rows=rows)
+        return self._attach_state(order, update.state, answer)
 
     def _clip(self, update: Update) -> Rejected | None:
         """Clip an update in place. Return a rejection if it must not leave."""
@@ -237,16 +258,31 @@ class Client:
             return Rejected(Rejection.NON_FINITE, "its norm is not finite, so it cannot be clipped")
         return None
 
-    def _save_state(self, order: Order, codec_state: Weights, report: UpdateReport) -> UpdateReport:
-        """Write the state after training as a pending snapshot, and note that in the report."""
+    def _attach_state(
+        self, order: Order, codec_state: Weights, answer: Contribution
+    ) -> Contribution:
+        """Save the state after training, or leave that to the caller, and note it in the answer."""
         snapshot = _add_prefix(_TASK_PREFIX, self._state) | _add_prefix(_CODEC_PREFIX, codec_state)
-        if snapshot:
-            self._store.write(order.round, snapshot)
-            return report.model_copy(update={"has_state": True})
-        # An empty snapshot is needed to replace an earlier state, or to call ``accepted`` later.
-        if self._has_snapshot or self._initial or self._runner.wants_accepted:
-            self._store.write(order.round, snapshot)
-        return report
+        if not snapshot:
+            # An empty snapshot is needed to replace an earlier state, or to call ``accepted``.
+            if self._has_snapshot or self._initial or self._runner.wants_accepted:
+                self._store.write(order.round, snapshot)
+            return answer
+
+        answer = replace(answer, report=answer.report.model_copy(update={"has_state": True}))
+        if answer.is_large and self._may_defer_saving(order):
+            return replace(answer, save_state=partial(self._save_state, order.round, snapshot))
+        self._save_state(order.round, snapshot)
+        return answer
+
+    def _save_state(self, round_number: int, snapshot: Weights) -> None:
+        """Write a pending snapshot. It comes last, so that it proves the whole state durable."""
+        self._runner.save_state()
+        self._store.write(round_number, snapshot)
+
+    def confirm_state(self, round_number: int) -> bool:
+        """Return whether the state after the training of a round is durable."""
+        return self._store.confirm(round_number)
 
     def evaluate(self, order: Order, file: WeightsFile) -> UpdateReport:
         """Evaluate the global model in ``file``."""

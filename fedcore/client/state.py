@@ -1,6 +1,6 @@
 """Transactional client state: a round's changes are kept only if its update is aggregated.
 
-After training, the client writes a pending snapshot, and then sends its update. Only the
+After training, the client writes a pending snapshot before its update is delivered. Only the
 coordinator knows whether that update made it into a global model, and says so in its next order
 (`fedcore.protocol.messages.Order.counted`). The snapshot is then committed or deleted.
 
@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from fedcore._util.files.sync import sync_directory
 from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.client.array_file import read_arrays, write_arrays
 
@@ -65,6 +66,13 @@ class StateStore:
         origin = np.frombuffer(text.encode(), np.uint8)
         write_arrays(self._path(round_number, pending=True), arrays | {_ORIGIN: origin})
 
+    def confirm(self, round_number: int) -> bool:
+        """Return whether a round has a snapshot, and make sure that it is durable."""
+        if round_number not in {snapshot.round for snapshot in self._list()}:
+            return False
+        sync_directory(self._folder)  # the process that wrote it may have died before it did this
+        return True
+
     def find_other_run(self) -> str | None:
         """Return the ID of another run if all snapshots are intact and belong to it, else None."""
         run_ids = set()
@@ -91,9 +99,12 @@ class StateStore:
         """
         snapshots = self._list()
         self._check_available(snapshots, counted, has_state=has_state)
-        for snapshot in snapshots:
-            if snapshot.round > counted:
-                self._path(snapshot.round, pending=snapshot.is_pending).unlink()
+        obsolete = [snapshot for snapshot in snapshots if snapshot.round > counted]
+        for snapshot in obsolete:
+            self._path(snapshot.round, pending=snapshot.is_pending).unlink()
+        # If a power failure brought one back, it could pass for the state of a new answer.
+        if obsolete:
+            sync_directory(self._folder)
         return [snapshot for snapshot in snapshots if snapshot.round <= counted]
 
     def _list(self) -> list[ClientSnapshot]:

@@ -17,6 +17,7 @@ OptionalMethod: TypeAlias = Literal[
     "accepted",
     "finish",
     "fedcore_reload",
+    "fedcore_save_state",
 ]
 _OPTIONAL_METHODS: tuple[OptionalMethod, ...] = get_args(OptionalMethod)
 

@@ -223,6 +223,12 @@ class TaskRunner:
             with self._user_code(CREATING_TASK):
                 self._task.fedcore_reload(round_number)  # type: ignore[attr-defined]  # checked above
 
+    def save_state(self) -> None:
+        """Let a script write the files that its client state refers to."""
+        if "fedcore_save_state" in self._methods:
+            with self._user_code("training"):
+                self._task.fedcore_save_state()  # type: ignore[attr-defined]  # checked above
+
     # -- creating the task -------------------------------------------------------------------------
 
     def _make_context(

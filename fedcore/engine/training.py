@@ -191,6 +191,7 @@ class TrainingRounds:
             # The last round that included this worker's update. Without an entry, the worker is to
             # assume that all its earlier updates were included.
             counted=state.counted.get(worker.index, state.model.version),
+            may_sit_out=True if state.required < state.sample_size else None,
         )
 
     def expects(self, worker: Worker, round_number: int) -> bool:

@@ -98,6 +98,8 @@ MAX_REASON_CHARS = 512
 """Maximum length of a reason for declining an order."""
 BUDGET_SPENT = "privacy_budget_spent"
 """Reason for declining training that would exceed the worker's privacy budget."""
+STATE_NOT_SAVED = "state_not_saved"
+"""Reason for declining a round that the worker has answered, but whose client state it has lost."""
 MAX_LOG_BYTES = 16 * 1024
 """How much of the end of a log ``fedcore.keep_log`` keeps."""
 MAX_EPSILON = 50.0
@@ -564,6 +566,8 @@ class Order(Message):
     """For train, evaluate and finish: ``task.stallSeconds``, if the job sets it."""
     checkpoint_seconds: float | None = Field(None, gt=0, lt=2**31)
     """For train: ``task.checkpointSeconds``, if the job sets it."""
+    may_sit_out: bool | None = None
+    """For train: True if the round can reach its quorum without this worker."""
     layout_only: bool = False
     """For init: the values come from ``task.initialWeights``. Only names, order and roles are
     needed, so the tensors may be empty."""

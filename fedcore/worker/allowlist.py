@@ -15,7 +15,7 @@ from pydantic import BaseModel
 from fedcore.client.exit_status import PublicCause
 from fedcore.protocol.causes import REDACTED_PERMANENT_DECLINE, is_permanently_declined
 from fedcore.protocol.caveats import CaveatList, Release
-from fedcore.protocol.messages import BUDGET_SPENT
+from fedcore.protocol.messages import BUDGET_SPENT, STATE_NOT_SAVED
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -113,7 +113,7 @@ def without_free_text(report: UpdateReport) -> UpdateReport:
     # `declined` is the reason for declining the task. Only an empty or fixed reason stays as it is.
     if is_permanently_declined(report):
         declined = REDACTED_PERMANENT_DECLINE
-    elif report.declined in {"", BUDGET_SPENT, PublicCause.POLICY}:
+    elif report.declined in {"", BUDGET_SPENT, STATE_NOT_SAVED, PublicCause.POLICY}:
         declined = report.declined
     else:
         declined = str(PublicCause.FAILED)

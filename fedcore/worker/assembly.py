@@ -7,6 +7,7 @@ first on the path, where a file could hide a library. So their libraries are imp
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 import cryptography.hazmat.primitives.hashes  # noqa: F401 - for secure aggregation
@@ -60,6 +61,8 @@ class WorkerAssembly:
     """See `TaskRunner.await_process`."""
     reload: Callable[[int], None] = lambda _round_number: None
     """See `TaskRunner.reload`."""
+    confirm_state: Callable[[int], bool] = lambda _round_number: True
+    """See `Client.confirm_state`."""
 
 
 def options_in_effect(welcome: Welcome, options: WorkerOptions) -> list[Option]:
@@ -170,7 +173,7 @@ def assemble(
         create_task, welcome, options, state_dir, round_sample_count, sums=task_sums
     )
     sums.close()
-    client = Client(runner, upload, state_dir)
+    client = Client(runner, upload, state_dir, partial(_may_defer_saving, welcome, options))
 
     # 4. Saved work is used only by a process for which all of this is the same.
     def identify() -> object:
@@ -179,7 +182,12 @@ def assemble(
         data = [options.data_dir, abilities.samples, abilities.eval_samples, abilities.fingerprint]
         return [client.run_id, welcome.terms, upload.clip_norm, code, data]
 
-    saved_work = WorkOnDisk(state_dir, identify, keeps_updates=options.policy is None)
+    saved_work = WorkOnDisk(
+        state_dir,
+        identify,
+        keeps_updates=options.policy is None,
+        is_private=welcome.privacy is not None,
+    )
 
     def evaluate(order: Order, file: WeightsFile) -> dict[int, UpdateReport]:
         return {welcome.index: client.evaluate(order, file.copy())}
@@ -201,7 +209,15 @@ def assemble(
         runner.allocate_model,
         runner.await_process,
         runner.reload,
+        client.confirm_state,
     )
+
+
+def _may_defer_saving(welcome: Welcome, options: WorkerOptions, order: Order) -> bool:
+    """Return whether the job could go on if the worker died before it has saved its state."""
+    # A site or a private worker never answers twice, so it would have to sit the round out.
+    answers_only_once = options.policy is not None or welcome.privacy is not None
+    return not answers_only_once or bool(order.may_sit_out)
 
 
 def _assemble_simulation(

@@ -3,7 +3,8 @@
 `OrderPipeline.carry_out` and `OrderPipeline._answer` show all steps, and the other methods follow
 in the same order. The gate admits an order only after the download, because it charges the order
 under the checksum of the model. It records an answer before the masks are added, because a
-repeated order gets the same update under new masks.
+repeated order gets the same update under new masks. The client state of a large update is saved
+while the later steps go on; see `fedcore.worker.saved_work.state_saver`.
 """
 
 from __future__ import annotations
@@ -22,9 +23,10 @@ from fedcore.client.exit_status import after_stop
 from fedcore.client.lifecycle import Contribution
 from fedcore.client.task_runner import base_id, describe_training, ordered_epochs
 from fedcore.protocol.caveats import CaveatKind, CaveatList
-from fedcore.protocol.messages import OrderKind
+from fedcore.protocol.messages import STATE_NOT_SAVED, OrderKind, UpdateReport
 from fedcore.protocol.reasons import Result
 from fedcore.worker.assembly import refuse_conflicts
+from fedcore.worker.saved_work.state_saver import StateSaver
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager
@@ -97,6 +99,8 @@ class OrderPipeline:
         self._allocate_model = assembly.allocate_model
         self._await_process = assembly.await_process
         self._reload = assembly.reload
+        self._confirm_state = assembly.confirm_state
+        self._saver = StateSaver(timer)
         self._gate = gate
         self._session = session
         self._downloader = downloader
@@ -114,6 +118,10 @@ class OrderPipeline:
         """The answer to the order that has handed the final model to the task."""
         self._model: WeightsFile | None = None
         """The last download, whose memory is reused for the next one."""
+
+    def close(self) -> None:
+        """Finish saving the client state, if that is under way."""
+        self._saver.close()
 
     def carry_out(self, order: Order) -> None:
         """Carry out an order and send the answer.
@@ -154,6 +162,7 @@ class OrderPipeline:
         self.is_in_masked_sum = False
         session_id = self._session.id
         with self._heartbeat.activity(order.round) as activity:
+            self._saver.wait()  # a round may close without waiting for this worker's state
             # 2. Download the global model, which may carry a strategy's request.
             model = self._download(order)
             request = self._read_request(order, model)
@@ -215,6 +224,8 @@ class OrderPipeline:
         if run_id == self._client.run_id:
             return
         log_event("run_replaced", at="warning", run_id=run_id, previous=self._client.run_id)
+        with self._heartbeat.activity(None):
+            self._saver.wait()
         self._client.begin_run(run_id)
         self._last_update = self._last_finish = None
 
@@ -275,7 +286,14 @@ class OrderPipeline:
         model: WeightsFile | None,
         request: RequestFile | None,
     ) -> Contribution:
-        """Return an answer that was stored earlier, ready to be sent again."""
+        """Return an answer that was stored earlier, ready to be sent again; or else a decline."""
+        # An earlier process may have died between storing its answer and saving the state. That
+        # answer must not count, and a second one would reveal more of the records.
+        if stored.report.has_state and not self._confirm_state(order.round):
+            why = "the worker stopped before it had saved its state, so it sits this round out"
+            log_event("declined", at="warning", round=order.round, reason=why)
+            return Contribution(UpdateReport(base=base_id(order), declined=STATE_NOT_SAVED))
+
         log_event("resubmit", round=order.round)
         if model is None:
             return stored
@@ -405,7 +423,10 @@ class OrderPipeline:
         answer = self._gate.settle(order, answer)
         if order.kind is OrderKind.TRAIN:
             self._saved_work.keep(order, answer)
-        return answer
+        # The state comes second, because the upload has to wait only for the stored answer.
+        if answer.save_state is not None:
+            self._saver.start(answer.save_state)
+        return replace(answer, save_state=None)
 
     def _abandon(self, order: Order, activity: Activity) -> None:
         """Report how far superseded work has got, unless the worker is stopping."""
@@ -424,8 +445,10 @@ class OrderPipeline:
         # Most calls return at once, so their times must not shorten the limit for hanging.
         is_untimed = threading.Event()
         is_untimed.set()
-        with self._heartbeat.activity(None), self._timer.watching("loading", None, is_untimed):
-            self._reload(order.round)
+        with self._heartbeat.activity(None):
+            self._saver.wait()
+            with self._timer.watching("loading", None, is_untimed):
+                self._reload(order.round)
 
     # -- 6. protect --------------------------------------------------------------------------------
 
@@ -440,7 +463,8 @@ class OrderPipeline:
     def _send(self, order: Order, answer: Contribution) -> None:
         """Send an answer, and log what became of an update."""
         self.is_in_masked_sum = answer.report.sum is not None
-        reply, upload_seconds = self._session.send(order, answer, self._heartbeat.activity(None))
+        busy = self._heartbeat.activity(None)
+        reply, upload_seconds = self._session.send(order, answer, busy, self._saver)
         if not _is_update(order, answer):
             return
         # Forget a rejected update, so that a repeated order trains a new one. The same update

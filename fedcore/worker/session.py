@@ -13,6 +13,7 @@ import threading
 import time
 import uuid
 from contextlib import closing
+from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
@@ -31,7 +32,7 @@ from fedcore.client.transport.errors import (
 )
 from fedcore.client.transport.http import Download, HttpClient
 from fedcore.client.transport.observer import Observer
-from fedcore.client.transport.uploads import BodyLimit, OutgoingUpload
+from fedcore.client.transport.uploads import BodyLimit, OutgoingUpload, UploadHold
 from fedcore.protocol.cohort import SUM_FORMAT
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import (
@@ -73,6 +74,7 @@ if TYPE_CHECKING:
     from fedcore.client.options import WorkerOptions
     from fedcore.worker.gate import Gate
     from fedcore.worker.readiness import ReadinessFile
+    from fedcore.worker.saved_work.state_saver import StateSaver
     from fedcore.worker.signals import SignalHandler
 
 
@@ -272,9 +274,13 @@ class Session:
         self._call(Message, "fedcore.status")
 
     def send(
-        self, order: Order, answer: Contribution, busy: AbstractContextManager[object]
+        self,
+        order: Order,
+        answer: Contribution,
+        busy: AbstractContextManager[object],
+        saver: StateSaver,
     ) -> tuple[SubmitReply, float]:
-        """Send the answer to an order.
+        """Send the answer to an order. An upload ends only once ``saver`` has saved its state.
 
         Return the reply and the seconds of the upload, during which ``busy`` sends heartbeats.
         """
@@ -283,7 +289,8 @@ class Session:
         with busy:
             report = self._gate.clear_report(order, answer)
             if answer.body is not None:
-                uploaded = self._upload(order.round, answer.body, report, answer.compression)
+                hold = self._hold_until_saved(order.round, saver)
+                uploaded = self._upload(order.round, answer.body, report, answer.compression, hold)
         seconds = time.monotonic() - began
         if uploaded is None:
             return self._submit(order.round, report, upload_id=""), seconds
@@ -297,8 +304,18 @@ class Session:
         result = uploaded.result or Result.REJECTED
         return SubmitReply(result=result, reason=uploaded.reason), seconds
 
+    def _hold_until_saved(self, round_number: int, saver: StateSaver) -> UploadHold:
+        # Unlike a mere sign of life, a heartbeat for the round extends its default time limit.
+        report_busy = partial(self.heartbeat, round_number, done=1.0, wait=False)
+        return UploadHold(is_released=saver.is_saved, wait=partial(saver.wait, report_busy))
+
     def _upload(
-        self, round_number: int, body: memoryview, report: UpdateReport, compression: str
+        self,
+        round_number: int,
+        body: memoryview,
+        report: UpdateReport,
+        compression: str,
+        hold: UploadHold,
     ) -> UploadReply:
         """Upload the weights of an update with their report.
 
@@ -309,7 +326,7 @@ class Session:
         limit = self._body_limit if welcome.resumable_uploads else None
         headers = self._upload_headers(report, compression)
         upload = OutgoingUpload(
-            self._client, round_number, report.base, body, session, headers, limit
+            self._client, round_number, report.base, body, session, headers, limit, hold
         )
 
         def attempt() -> UploadReply | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from dataclasses import replace
 from random import SystemRandom
 from typing import TYPE_CHECKING, NoReturn
@@ -178,11 +178,12 @@ class WorkerLoop:
             observer=self._observer,
             signals=self._signals,
         )
-        while not self._stopping.is_set():
-            self._take_order(pipeline)
-            self._has_work = pipeline.is_in_masked_sum
-            if not self._has_work:
-                self._signals.end_drain()
+        with closing(pipeline):
+            while not self._stopping.is_set():
+                self._take_order(pipeline)
+                self._has_work = pipeline.is_in_masked_sum
+                if not self._has_work:
+                    self._signals.end_drain()
         raise WorkerExitError(ASKED_TO_STOP)
 
     def _join(self, create_task: Callable[[Context], Task]) -> WorkerAssembly:

@@ -82,6 +82,7 @@ class Worker:
 
     def first_round(self):
         self.first = self.task.train(self.initial, Work(1, 0, 1))
+        self.task.fedcore_save_state()
         self._counted = dict(self._context.state)
 
     def second_round(self, *, restarted=False):

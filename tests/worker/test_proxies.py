@@ -15,14 +15,17 @@ import pytest
 import safetensors.numpy
 
 from fedcore._util.process.options import InvalidOptionsError
+from fedcore.client import lifecycle
 from fedcore.client.exit_status import ExitReason
 from fedcore.client.options import WorkerOptions
+from fedcore.client.state import StateStore
 from fedcore.client.transport import http as client_module
 from fedcore.client.transport.http import HttpClient
 from fedcore.client.transport.proxy import find_proxy
 from fedcore.protocol.messages import REPORT_HEADER, UpdateReport
+from fedcore.worker.saved_work.state_saver import StateSaver
 from support.coordinator import JOB, start_coordinator, stop_coordinator, token_of
-from support.limits import NEVER_SECONDS
+from support.limits import HANG_SECONDS, NEVER_SECONDS
 from support.links import BreakingLink
 from support.proxies import FRONT, forwarding, running, signing_anew
 from support.waiting import eventually
@@ -220,6 +223,39 @@ def test_an_upload_that_nothing_hinders_is_one_request(coordinator, train):
     with running("nginx", forwarding("nginx", coordinator.url, "client_max_body_size 0;")) as proxy:
         train(f"http://127.0.0.1:{proxy.port}")
         assert logged(proxy) == [("PUT", "201")] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("rule", "expected"),
+    [
+        ("", [("PATCH", "204"), ("PATCH", "201")]),
+        ("if ($request_method = PATCH) { return 405; }", [("PATCH", "405"), ("PUT", "201")]),
+    ],
+)
+def test_an_upload_ends_only_after_its_state_is_saved(
+    coordinator, train, monkeypatch, rule, expected
+):
+    is_awaited = threading.Event()
+    updates_before_saving = []
+
+    def write_slowly(*arguments, write=StateStore.write):
+        assert is_awaited.wait(HANG_SECONDS)
+        write(*arguments)
+
+    def wait(saver, *arguments, wait=StateSaver.wait):
+        if not saver.is_saved():
+            updates_before_saving.extend(coordinator.events("update"))
+            is_awaited.set()
+        wait(saver, *arguments)
+
+    monkeypatch.setattr(lifecycle, "LARGE_UPDATE_BYTES", 0)
+    monkeypatch.setattr(StateStore, "write", write_slowly)
+    monkeypatch.setattr(StateSaver, "wait", wait)
+    with running("nginx", forwarding("nginx", coordinator.url, rule)) as proxy:
+        train(f"http://127.0.0.1:{proxy.port}", "Remembering")
+        assert logged(proxy)[1:] == expected  # the first request has the initial weights
+    assert 1 not in [update["round"] for update in updates_before_saving]
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 import errno
 import sys
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -10,7 +11,7 @@ import pytest
 
 from fedcore.client.activity import Activity
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.lifecycle import Contribution
+from fedcore.client.lifecycle import LARGE_UPDATE_BYTES, Contribution
 from fedcore.protocol.messages import Base, Order, OrderKind, UpdateReport, WorkOrder
 from fedcore.worker.saved_work import checkpoint, store
 from fedcore.worker.saved_work.store import WorkOnDisk
@@ -194,6 +195,27 @@ def test_a_finished_update_replaces_the_checkpoint(tmp_path, seconds, keeps_upda
     new_process(tmp_path, keeps_updates=keeps_updates).keep(ORDER, update(seconds))
     assert new_process(tmp_path).recall(ORDER) == (update(seconds) if is_kept else None)
     assert not restore(tmp_path)
+
+
+def large_update():
+    return replace(update(1), weights=memoryview(bytes(LARGE_UPDATE_BYTES)))
+
+
+@pytest.mark.parametrize("ending", ["next round", "rejection"])
+def test_a_large_update_leaves_the_checkpoint_until_its_round_is_over(tmp_path, ending):
+    train_until_stopped(tmp_path)
+    work = new_process(tmp_path)
+    with work.checkpointing(ORDER, Activity(2)):
+        pass
+    work.keep(ORDER, large_update())
+    assert work.recall(ORDER) is None
+    assert restore(tmp_path) == STATE
+
+    if ending == "rejection":
+        work.forget_update()
+    else:
+        work.recall(ORDER.model_copy(update={"round": 3}))
+    assert not list((tmp_path / ".fedcore").iterdir())
 
 
 def test_a_quick_update_is_kept_if_it_has_outlasted_the_interval(tmp_path):

@@ -1,7 +1,7 @@
 """Resumable uploads.
 
-A body is sent in one request, or in parts after an interruption or if a proxy limits the size of
-requests.
+A body is sent in one request, or in parts: after an interruption, if a proxy limits the size of
+requests, or if its last byte has to be held back.
 
 Offsets work as in tus 1.0 (https://tus.io/protocols/resumable-upload); docs/reference/protocol.md
 has the details.
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.files.checksums import checksum_buffer
 from fedcore._util.process.log import log_event
@@ -20,7 +20,7 @@ from fedcore.protocol.checksum import sum64
 from fedcore.protocol.messages import DIGEST_HEADER, SUM64_HEADER
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from fedcore.client.transport.http import HttpClient
     from fedcore.protocol.messages import UploadReply
@@ -62,6 +62,14 @@ class BodyLimit:
         return True
 
 
+class UploadHold(NamedTuple):
+    """Keeps an upload from becoming complete. An error of either function cancels the upload."""
+
+    is_released: Callable[[], bool]
+    wait: Callable[[], None]
+    """Returns once it is released."""
+
+
 class OutgoingUpload:
     """An upload in progress.
 
@@ -75,6 +83,8 @@ class OutgoingUpload:
         As for `HttpClient.upload`. The checksum is added here.
     limit : BodyLimit or None
         None if the coordinator cannot resume uploads. Each attempt then sends the whole body.
+    hold : UploadHold
+        The last byte waits for it. It does so between requests, since a stalled body is cut off.
     """
 
     def __init__(
@@ -86,6 +96,7 @@ class OutgoingUpload:
         session: str,
         headers: Mapping[str, str],
         limit: BodyLimit | None,
+        hold: UploadHold,
     ) -> None:
         """Prepare an upload from offset 0. Without a ``limit``, it cannot be resumed."""
         self._client = client
@@ -95,6 +106,7 @@ class OutgoingUpload:
         self._session = session
         self._headers = headers
         self._limit = limit
+        self._hold = hold
         self._digest = "" if limit is None else checksum_buffer(body)
         self._offset: int | None = 0
         """Number of bytes that the coordinator has received; None if that is unknown, and it has to
@@ -162,6 +174,9 @@ class OutgoingUpload:
 
     def _send_from(self, offset: int, limit: BodyLimit) -> UploadReply | None:
         """Send one part, and learn from its fate how large the next one may be."""
+        is_last_byte = offset >= self._body.nbytes - 1
+        if is_last_byte:
+            self._hold.wait()
         size = self._choose_part_size(offset, limit)
         try:
             if size == self._body.nbytes:
@@ -199,6 +214,8 @@ class OutgoingUpload:
 
     def _choose_part_size(self, offset: int, limit: BodyLimit) -> int:
         size = self._body.nbytes - offset
+        if not self._hold.is_released():
+            size -= 1
         if limit.max_bytes is not None:
             size = min(size, limit.max_bytes)
         # The link has broken before, see `_PARTS_PER_STRETCH`.
@@ -219,6 +236,7 @@ class OutgoingUpload:
     def _send_plain(self) -> UploadReply:
         """Send the whole body in a request that cannot be resumed."""
         checksum = sum64(self._body)
+        self._hold.wait()
         try:
             reply = self._send_whole({SUM64_HEADER: checksum})
         except HttpStatusError as error:

@@ -93,6 +93,8 @@ class ScriptCommand(Enum):
     RESUME = auto()
     # Answered with a `ScriptSnapshot`; the script writes the file of weights.
     COLLECT = auto()
+    # Write the file of the state that was collected. Without this command, LOAD does it.
+    SAVE = auto()
     EVALUATE = auto()
     FINISH = auto()  # leave the loop
 

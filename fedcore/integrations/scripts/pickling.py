@@ -15,6 +15,7 @@ import numpy as np
 
 from fedcore.integrations.scripts.files import DeferredArray, name_state
 from fedcore.integrations.scripts.placement import place_tensor, reduce_placed
+from fedcore.tasks.errors import TaskSetupError
 
 if TYPE_CHECKING:
     from fedcore.integrations.scripts.files import ScriptFiles
@@ -27,7 +28,7 @@ need no file."""
 
 @dataclass(slots=True)
 class LatestArrays:
-    """The script's own arrays and tensors in the state that was written last.
+    """The script's own arrays and tensors in the state that was dumped last.
 
     Loading that state hands them back, unless they have changed. That saves reading the file, and
     holding the state twice.
@@ -36,9 +37,23 @@ class LatestArrays:
     file_name: str = ""
     values: dict[str, Any] = field(default_factory=dict)
     """By their names in the file."""
+    is_unwritten: bool = False
+    """Whether the file has been named, but `write` has yet to create it."""
+
+    def write(self, files: ScriptFiles) -> None:
+        """Write the file that `dump_state_without_file` has named, unless that has been done."""
+        if not self.is_unwritten:
+            return
+        if files.write_state(_to_arrays(self.values)) != self.file_name:
+            raise TaskSetupError(
+                "the script's client state changed while it was being saved; do not change it "
+                "in another thread"
+            )
+        self.is_unwritten = False
 
     def forget(self) -> None:
         """Drop the values, which training is about to change or replace."""
+        assert not self.is_unwritten
         self.file_name = ""
         self.values = {}
 
@@ -55,16 +70,30 @@ def dump_state(state: object, files: ScriptFiles, latest: LatestArrays | None = 
 
     The line is empty if there are no such arrays. They are also put into ``latest``.
     """
+    pickled, values = _pickle(state)
+    name = files.write_state(_to_arrays(values)) if values else ""
+    if latest is not None:
+        latest.file_name = name
+        latest.values = values
+    return name.encode() + b"\n" + pickled
+
+
+def dump_state_without_file(state: object, latest: LatestArrays) -> bytes:
+    """Return the same as `dump_state`, but leave the file to `LatestArrays.write`."""
+    pickled, values = _pickle(state)
+    name = name_state(_to_arrays(values)) if values else ""
+    latest.file_name = name
+    latest.values = values
+    latest.is_unwritten = bool(values)
+    return name.encode() + b"\n" + pickled
+
+
+def _pickle(state: object) -> tuple[bytes, dict[str, Any]]:
+    """Return the pickle of a state, and the large values that it lacks."""
     stream = io.BytesIO()
     pickler = _StatePickler(stream)
     pickler.dump(state)
-    name = ""
-    if pickler.values:
-        name = files.write_state(_to_arrays(pickler.values))
-    if latest is not None:
-        latest.file_name = name
-        latest.values = pickler.values
-    return name.encode() + b"\n" + stream.getvalue()
+    return stream.getvalue(), pickler.values
 
 
 def load_state(saved: bytes, files: ScriptFiles, latest: LatestArrays | None = None) -> Any:

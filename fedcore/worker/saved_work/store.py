@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from fedcore.protocol.messages import Order
 
 MIN_TRAINING_SECONDS = 5.0
-"""An update is stored if it has taken this long, or longer than the interval of checkpoints."""
+"""A small update is stored if it has taken this long, or as long as the interval of checkpoints."""
 
 
 class SavedWork:
@@ -60,10 +60,17 @@ class WorkOnDisk(SavedWork):
         called whenever there is work to save or to restore, because the code may have been edited.
     keeps_updates : bool
         False at a site, whose gate stores each answer under stricter rules.
+    is_private : bool
+        Whether each training is charged to a privacy budget.
     """
 
     def __init__(
-        self, state_dir: Path, identify: Callable[[], object], *, keeps_updates: bool
+        self,
+        state_dir: Path,
+        identify: Callable[[], object],
+        *,
+        keeps_updates: bool,
+        is_private: bool = False,
     ) -> None:
         folder = state_dir / ".fedcore"
         self._checkpoint_file = folder / "checkpoint.safetensors"
@@ -72,6 +79,9 @@ class WorkOnDisk(SavedWork):
         self._update_file = folder / "update"
         self._identify = identify
         self._keeps_updates = keeps_updates
+        self._is_private = is_private
+        self._trained_round: int | None = None
+        """The round of this process's latest training."""
         self._owed_seconds = 0.0
         """What a slow checkpoint has cost is not forgotten at the end of its round."""
 
@@ -87,13 +97,13 @@ class WorkOnDisk(SavedWork):
 
         Any other order discards the client state that belongs to the update, so it is deleted.
         """
-        update = None
-        if order.kind is OrderKind.TRAIN:
-            update = self._read_update(order)
-        else:
-            self._delete_checkpoint()  # the rounds are over
+        is_training = order.kind is OrderKind.TRAIN
+        is_other_round = self._trained_round not in {None, order.round}
+        if is_other_round or not is_training:
+            self._delete_checkpoint()
+        update = self._read_update(order) if is_training else None
         if update is None:
-            self.forget_update()
+            self._update_file.unlink(missing_ok=True)
         return update
 
     def _read_update(self, order: Order) -> Contribution | None:
@@ -116,6 +126,7 @@ class WorkOnDisk(SavedWork):
             self._owed_seconds,
         )
         activity.checkpoints = checkpoint.open()
+        self._trained_round = order.round
         try:
             yield
         except WorkerExitError:
@@ -139,21 +150,32 @@ class WorkOnDisk(SavedWork):
             self._suspicion_file.write_bytes(identity)
 
     def keep(self, order: Order, answer: Contribution) -> None:
-        """Store a finished update if it has taken long, and delete its checkpoint."""
+        """Keep a finished update, or else the last checkpoint on the way to it."""
         report = answer.report
         is_update = not report.declined and not report.rejection
+        if not is_update or not self._keeps_updates:
+            self._delete_checkpoint()
+            return
+        # A copy would delay each upload. But a private training must not be charged twice.
+        if answer.is_large and not self._is_private:
+            return
+
         has_taken_long = report.seconds >= min(MIN_TRAINING_SECONDS, _interval_seconds(order))
-        if self._keeps_updates and is_update and has_taken_long:
-            try:
-                self._update_file.parent.mkdir(mode=0o700, exist_ok=True)
-                write_answer(self._update_file, self._key(order), answer)
-            except OSError as error:
-                log_event("update_lost", at="warning", round=order.round, why=error.strerror)
+        if has_taken_long or answer.is_large:
+            self._write_update(order, answer)
         self._delete_checkpoint()
 
+    def _write_update(self, order: Order, answer: Contribution) -> None:
+        try:
+            self._update_file.parent.mkdir(mode=0o700, exist_ok=True)
+            write_answer(self._update_file, self._key(order), answer)
+        except OSError as error:
+            log_event("update_lost", at="warning", round=order.round, why=error.strerror)
+
     def forget_update(self) -> None:
-        """Let a repeated order train again."""
+        """Let a repeated order train again, from its start."""
         self._update_file.unlink(missing_ok=True)
+        self._delete_checkpoint()
 
     def _delete_checkpoint(self) -> None:
         self._checkpoint_file.unlink(missing_ok=True)

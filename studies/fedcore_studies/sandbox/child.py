@@ -68,6 +68,7 @@ _ACTIONS = {
     "fedcore_reload": CREATING_TASK,
     "initial_weights": "creating the initial weights",
     "train": "training",
+    "fedcore_save_state": "training",
     "evaluate": "evaluation",
 }
 
@@ -226,6 +227,7 @@ class TaskServer:
         private: dict[str, Any] | None,
         *,
         may_stop: bool,
+        saves_state: bool = False,
     ) -> _Result:
         steps = None
         if private is not None:
@@ -256,6 +258,8 @@ class TaskServer:
         # A superseded task may return anything.
         if self._progress.demand.superseded:
             return TaskAnswer(samples=1), {}
+        if saves_state and isinstance(self._task, ScriptTask):
+            self._task.fedcore_save_state()
         training = read_training(trained)
         answer = TaskAnswer(
             samples=training.samples,
@@ -305,6 +309,10 @@ class TaskServer:
 
     def _fedcore_reload(self, _arrays: ArrayGroups, round_number: int) -> _Result:
         self._task.fedcore_reload(round_number)
+        return TaskAnswer(), {}
+
+    def _fedcore_save_state(self, _arrays: ArrayGroups) -> _Result:
+        self._task.fedcore_save_state()
         return TaskAnswer(), {}
 
     def _finish(self, arrays: ArrayGroups) -> _Result:

@@ -175,6 +175,9 @@ class IsolatedTask:
     def _fedcore_reload(self, round_number: int) -> None:
         self._call("fedcore_reload", {}, round_number=round_number)
 
+    def _fedcore_save_state(self) -> None:
+        self._call("fedcore_save_state", {})
+
     def _finish(self, weights: Weights) -> None:
         self._call("finish", {"weights": weights})
 

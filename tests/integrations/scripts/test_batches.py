@@ -111,6 +111,7 @@ class Worker:
         (self._folder / "trained").write_text("")
         state = dict(self._context.state)
         trained = self.task.train(self.weights, replace(Work(1, 0, 1, steps=self._steps), **work))
+        self.task.fedcore_save_state()
         if counts:
             self.weights = {name: array.copy() for name, array in trained.weights.items()}
             self.accepted += self.read("trained")

@@ -10,7 +10,13 @@ import pytest
 from fedcore._util.files import scratch
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.integrations.scripts.files import ScriptFiles
-from fedcore.integrations.scripts.pickling import LatestArrays, dump_state, load_state, state_file
+from fedcore.integrations.scripts.pickling import (
+    LatestArrays,
+    dump_state,
+    dump_state_without_file,
+    load_state,
+    state_file,
+)
 from fedcore.integrations.scripts.script_side.state import wrap_model
 from fedcore.integrations.scripts.worker_side.task import load_script
 from fedcore.protocol.caveats import CaveatKind
@@ -128,9 +134,9 @@ def test_state_in_files_is_rolled_back_and_survives_a_restart_and_old_files_are_
 
         def step(state):
             context.state.update(state)
-            return task.train({"w": np.zeros(1)}, Work(1, 0, 1)).weights["w"].item(), dict(
-                context.state
-            )
+            trained = task.train({"w": np.zeros(1)}, Work(1, 0, 1))
+            task.fedcore_save_state()
+            return trained.weights["w"].item(), dict(context.state)
 
         return step, dict(context.state)
 
@@ -182,6 +188,19 @@ def test_a_state_that_the_process_still_has_is_not_read_back(tmp_path):
     assert load_state(saved, files, latest).tolist() == list(range(5000))
     dump_state(moments, files, latest)
     assert load_state(earlier, files, latest).tolist() == list(range(1, 5001))
+
+
+def test_a_state_must_not_change_before_its_file_is_written(tmp_path):
+    files, latest, moments = ScriptFiles(tmp_path), LatestArrays(), np.arange(5000.0)
+    saved = dump_state_without_file(moments, latest)
+    assert not list(tmp_path.iterdir())
+    latest.write(files)
+    assert load_state(saved, files).tolist() == list(range(5000))
+
+    dump_state_without_file(moments, latest)
+    moments[-1] = 0
+    with pytest.raises(TaskSetupError, match="changed while it was being saved"):
+        latest.write(files)
 
 
 def test_a_global_model_in_a_file_is_handed_over_without_a_copy(tmp_path, monkeypatch):
@@ -251,11 +270,13 @@ def test_a_full_disk_while_the_state_is_written_is_named_and_changes_nothing(tmp
     context = Context(0, 1, 0, state_dir=tmp_path / "state")
     task = load_script("train.py", tmp_path)(context)
     task.train({"w": np.zeros(1)}, Work(1, 0, 1))
+    task.fedcore_save_state()
     counted = dict(context.state)
 
     (tmp_path / "full").touch()
+    task.train({"w": np.zeros(1)}, Work(1, 0, 2))
     with pytest.raises(TaskSetupError, match="disk is full"):
-        task.train({"w": np.zeros(1)}, Work(1, 0, 2))
+        task.fedcore_save_state()
     (tmp_path / "full").unlink()
     task = load_script("train.py", tmp_path)(context)
     context.state.update(counted)

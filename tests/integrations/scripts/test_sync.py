@@ -87,6 +87,7 @@ class Worker:
     def train(self, weight, epochs=1, *, counts=True):
         self._context.state.update(self._counted)
         trained = self.task.train({"w": np.array([float(weight)])}, Work(epochs, 0, 1))
+        self.task.fedcore_save_state()
         if counts:
             self._counted = dict(self._context.state)
         return trained.weights["w"].item()

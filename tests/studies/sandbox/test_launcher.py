@@ -138,6 +138,33 @@ for epoch in fedcore.epochs(9, model, samples=5):
 """
 
 
+_HAS_LARGE_STATE = """
+import numpy as np, fedcore
+
+class Memory:
+    def state_dict(self):
+        return np.full(5000, model["w"][0])
+    def load_state_dict(self, state):
+        pass
+
+for epoch in fedcore.epochs(2, model := {"w": np.zeros(3)}, Memory(), samples=40):
+    model["w"] += 1
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", [("env",), None])
+def test_only_a_launched_script_saves_its_state_before_it_is_asked_to(tmp_path, command):
+    def count_files():
+        return len([*tmp_path.rglob(f"{'[0-9a-f]' * 32}.safetensors")])
+
+    task = start(tmp_path, script=_HAS_LARGE_STATE, command=command)
+    task.train({"w": np.zeros(3)}, Work(epochs=1, seed=0, round=1))
+    assert count_files() == (2 if command else 1)  # the first has the initial state
+    task.fedcore_save_state()
+    assert count_files() == 2
+
+
 @pytest.mark.slow
 def test_a_late_script_loads_again_in_its_child(tmp_path, capfd):
     task = start(tmp_path, script=_COUNTS_STARTS)

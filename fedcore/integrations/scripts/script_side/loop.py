@@ -523,6 +523,8 @@ class Loop:
                     self._load(*argument)
                 case ScriptCommand.COLLECT:
                     reply = self.collect()
+                case ScriptCommand.SAVE:
+                    self.handover.state.finish_save()
                 case ScriptCommand.EVALUATE:
                     reply = self._evaluate()
                 case ScriptCommand.TRAIN:
@@ -560,7 +562,7 @@ class Loop:
         # A round that ends early gets a higher weight, which would amplify the noise of Opacus.
         can_stop_early = self.schedules.can_skip and not opacus.is_used
         return Description(
-            snapshot=self._snapshot(extra={}),
+            snapshot=self._snapshot(extra={}, save_state=self.handover.state.save),
             roles=self.model.roles,
             fingerprint=self.model.fingerprint + self.hash_labels(),
             evaluates=self.evaluate is not None,
@@ -614,9 +616,9 @@ class Loop:
         if self.report.samples is None and work.steps is not None:
             self.report.weigh_stream(work.steps, self.job.processes)
 
-        # 2. Write the model and the client state.
+        # 2. Write the model. The client state is written later, perhaps during the upload.
         snapshot = replace(
-            self._snapshot(extra),
+            self._snapshot(extra, save_state=self.handover.state.begin_save),
             should_change=names_to_change,
             has_stepped=self.model.has_stepped(),
             whole_epochs=not self.round.stops_within_epochs,
@@ -630,12 +632,12 @@ class Loop:
         release_freed_memory()
         return snapshot
 
-    def _snapshot(self, extra: Weights) -> ScriptSnapshot:
+    def _snapshot(self, extra: Weights, save_state: Callable[..., bytes]) -> ScriptSnapshot:
         """Write the weights and ``extra`` to the worker's file, and return everything else."""
         digest = self.handover.write_model(extra)
         samples = self.report.samples
         return ScriptSnapshot(
-            state=self._save_state(),
+            state=save_state(is_within_pass=self.position.is_within_epoch),
             digest=digest,
             # The script may have passed a tensor, which the worker could not unpickle.
             samples=None if samples is None else int(samples),

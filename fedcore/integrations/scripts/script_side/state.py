@@ -15,7 +15,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from fedcore.integrations.scripts.opacus import OpacusState, is_from_opacus
-from fedcore.integrations.scripts.pickling import LatestArrays, dump_state, load_state
+from fedcore.integrations.scripts.pickling import (
+    LatestArrays,
+    dump_state,
+    dump_state_without_file,
+    load_state,
+)
 from fedcore.integrations.scripts.placement import place_like, torch_accelerators
 from fedcore.integrations.scripts.script_side.loaders import (
     is_fastai_loader,
@@ -114,20 +119,33 @@ class ClientState:
         self._accelerators = torch_accelerators()
 
     def save(self, *, is_within_pass: bool = False) -> bytes:
-        """Return the state.
+        """Return the state, whose large arrays are then in a durable file.
 
         Within a pass, it lacks the positions of the data, which that pass reaches by itself.
         """
+        state = self._read(is_within_pass=is_within_pass)
+        return dump_state(state, self._files, self.latest_arrays)
+
+    def begin_save(self, *, is_within_pass: bool) -> bytes:
+        """Return the same as `save`, but leave the file to `finish_save`."""
+        state = self._read(is_within_pass=is_within_pass)
+        return dump_state_without_file(state, self.latest_arrays)
+
+    def finish_save(self) -> None:
+        """Write the file that `begin_save` has left out, if there is one."""
+        self.latest_arrays.write(self._files)
+
+    def _read(self, *, is_within_pass: bool) -> object:
         values = {
             number: part.get()
             for number, part in enumerate(self._parts)
             if not (is_within_pass and part.kind is _Kind.POSITION)
         }
-        state = (self._accelerators, len(self._parts), values)
-        return dump_state(state, self._files, self.latest_arrays)
+        return self._accelerators, len(self._parts), values
 
     def load(self, saved: bytes) -> None:
         """Restore what `save` has returned, also on a machine with other devices."""
+        self.finish_save()
         accelerators, part_count, values = load_state(saved, self._files, self.latest_arrays)
         if part_count != len(self._parts):
             raise TaskSetupError(

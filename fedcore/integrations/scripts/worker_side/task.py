@@ -165,7 +165,7 @@ class ScriptTask:
         return self._description.fingerprint
 
     def train(self, weights: Weights, work: Work) -> Trained:
-        """Run the loop for the epochs or steps of ``work``.
+        """Run the loop for the epochs or steps of ``work``. `fedcore_save_state` has to follow.
 
         ``weights`` and the result have the shapes and dtypes of `initial_weights`.
         """
@@ -215,6 +215,11 @@ class ScriptTask:
         metrics = _mean_metrics(snapshots)
         loss = metrics.pop("loss", None)
         return Trained(reply, first.samples, loss, metrics)
+
+    def fedcore_save_state(self) -> None:
+        """Let the script write the files that the client state of its last round refers to."""
+        assert self._script is not None
+        self._script.ask(ScriptCommand.SAVE)
 
     def _delete_files_except(self, names: Collection[str]) -> None:
         """Delete the files that neither these names nor the client state refer to."""

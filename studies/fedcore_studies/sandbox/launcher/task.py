@@ -80,9 +80,15 @@ class LaunchedTask(IsolatedTask):
         finally:
             self._rest()
 
+    def _fedcore_save_state(self) -> None:
+        """Do nothing, because a script has saved its state as part of its training."""
+
     def _exchange(
         self, call: TaskCall, groups: ArrayGroups, work: Work
     ) -> tuple[TaskAnswer, ArrayGroups]:
+        # The allocation may end at any time after this call, and with it a state that is not saved.
+        if call.method == "train":
+            call = call.model_copy(update={"arguments": call.arguments | {"saves_state": True}})
         try:
             if call.method == "create":
                 self._creation = call
