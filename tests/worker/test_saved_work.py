@@ -2,6 +2,7 @@
 
 import errno
 import sys
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -10,7 +11,7 @@ import pytest
 
 from fedcore.client.activity import Activity
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.lifecycle import Contribution
+from fedcore.client.lifecycle import LARGE_UPDATE_BYTES, Contribution
 from fedcore.protocol.messages import Base, Order, OrderKind, UpdateReport, WorkOrder
 from fedcore.worker.saved_work import checkpoint, store
 from fedcore.worker.saved_work.store import WorkOnDisk
@@ -94,6 +95,25 @@ def test_slow_saving_takes_three_percent_of_the_time(tmp_path, clock):
     assert saving_times(tmp_path, clock, 2500, saving_seconds=30) == ([300, 1330, 2360], True)
 
 
+def test_the_cost_of_saving_is_remembered_between_rounds(tmp_path, clock):
+    work = new_process(tmp_path)
+    saved_in = []
+
+    def get_state():
+        saved_in.append(activity.round)
+        clock.now += 100
+        return STATE
+
+    for number in range(1, 14):
+        activity = Activity(number)
+        with work.checkpointing(ORDER.model_copy(update={"round": number}), activity):
+            for _ in range(600):
+                clock.now += 1
+                activity.checkpoints.offer(get_state)
+    # Each checkpoint of 100 seconds has to be earned by 3,333 seconds of training.
+    assert saved_in == [1, 7, 13]
+
+
 def test_a_new_process_goes_on_with_another_planned_fraction(tmp_path):
     assert train_until_stopped(tmp_path)
     work = WORK.model_copy(update={"fraction": 0.7, "min_fraction": 0.1, "deadline_seconds": 1})
@@ -175,6 +195,27 @@ def test_a_finished_update_replaces_the_checkpoint(tmp_path, seconds, keeps_upda
     new_process(tmp_path, keeps_updates=keeps_updates).keep(ORDER, update(seconds))
     assert new_process(tmp_path).recall(ORDER) == (update(seconds) if is_kept else None)
     assert not restore(tmp_path)
+
+
+def large_update():
+    return replace(update(1), weights=memoryview(bytes(LARGE_UPDATE_BYTES)))
+
+
+@pytest.mark.parametrize("ending", ["next round", "rejection"])
+def test_a_large_update_leaves_the_checkpoint_until_its_round_is_over(tmp_path, ending):
+    train_until_stopped(tmp_path)
+    work = new_process(tmp_path)
+    with work.checkpointing(ORDER, Activity(2)):
+        pass
+    work.keep(ORDER, large_update())
+    assert work.recall(ORDER) is None
+    assert restore(tmp_path) == STATE
+
+    if ending == "rejection":
+        work.forget_update()
+    else:
+        work.recall(ORDER.model_copy(update={"round": 3}))
+    assert not list((tmp_path / ".fedcore").iterdir())
 
 
 def test_a_quick_update_is_kept_if_it_has_outlasted_the_interval(tmp_path):
