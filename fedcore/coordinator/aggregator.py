@@ -3,7 +3,7 @@
 The work is done in threads, so that the event loop stays free. Accepted updates wait in a queue.
 Whenever there are a few, one thread adds them to the reducer of the round's `ReplyPlan`, in one
 pass over the model. When the round is finished, the updates still queued are added in the same pass
-that writes the new global model.
+that writes the new global model, or in the one that stores their sum if they are masked.
 
 Nothing here holds a model: updates and global models are files, and sums are too if they are large.
 """
@@ -369,15 +369,9 @@ class Aggregator:
         sync: Callable[[], None],
         masked: SecureSum | None,
     ) -> CheckpointResult:
-        """Unmask the sum if it is masked, and write the checkpoint."""
-        precision_lost = None
+        """Write the checkpoint. A masked sum is unmasked and checked on the way."""
         if masked is not None:
-            precision_lost = self._scheme.open_sum(version, masked)
-        # `precision_lost` is an event. Store it with the events that close the round ("closed") in
-        # the checkpoint, so that it is logged even after a crash.
-        if precision_lost is not None:
-            stored_event = [precision_lost.event, precision_lost.fields()]
-            state = {**state, "closed": [stored_event, *state["closed"]]}
+            self._scheme.open_sum(masked)
 
         began = time.monotonic()
         disk_wait_before = self._versions.waited_s
@@ -388,8 +382,17 @@ class Aggregator:
             checkpoint_s=time.monotonic() - aggregated_at,
             fsync_s=self._versions.waited_s - disk_wait_before,
             sha256=self._scheme.hash_model(stored.path),
-            precision_lost=precision_lost,
+            precision_lost=self._scheme.find_lost_precision(version),
         )
+
+    def _with_lost_precision(self, version: int, state: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return a checkpoint's state with any loss of precision, once the reducer has finished."""
+        event = self._scheme.find_lost_precision(version)
+        if event is None:
+            return state
+        # Store it with the events that close the round, so that it is logged even after a crash.
+        stored_event = [event.event, event.fields()]
+        return {**state, "closed": [stored_event, *state["closed"]]}
 
     def _retained_files(self) -> list[UpdateFile]:
         return _replies_of(self._retained)
@@ -421,7 +424,8 @@ class Aggregator:
             aggregated_at = time.monotonic()
             return checked
 
-        stored = self._versions.commit(version, write_body, state, [sync])
+        amend_state = partial(self._with_lost_precision, version)
+        stored = self._versions.commit(version, write_body, state, [sync], amend_state)
         return stored, aggregated_at
 
     def _write_rounded(
@@ -443,7 +447,7 @@ class Aggregator:
 
     # -- storing an open round's sum ---------------------------------------------------------------
 
-    async def hold(self, state: Mapping[str, Any]) -> None:
+    def hold(self, state: Mapping[str, Any]) -> Coroutine[Any, Any, None]:
         """Store the masked sum of all updates so far, with the engine's state.
 
         Raises
@@ -451,16 +455,26 @@ class Aggregator:
         OSError
             The run directory cannot be written.
         """
-        # First add the updates that are still queued, so that the sum is complete.
-        self._adding = asyncio.get_running_loop().create_task(self._add_rest(self._adding))
-        await self._adding
-        await asyncio.get_running_loop().run_in_executor(self._thread, self._scheme.hold_sum, state)
+        # As in `finish`, the queue is taken at once. It is added in the pass that stores the sum.
+        queued = self._take_queue()
 
-    async def _add_rest(self, adding: asyncio.Task[None] | None) -> None:
-        if adding is not None:
-            await adding
-        if self._queue:
-            await self._add_queue()
+        def write() -> None:
+            last_files = _replies_of([self._prepare(update) for update in queued])
+            try:
+                self._scheme.hold_sum(last_files, state)
+            finally:
+                self._discard_sums()
+
+        async def write_and_release() -> None:
+            try:
+                if self._adding is not None:
+                    await self._adding
+                await asyncio.get_running_loop().run_in_executor(self._thread, write)
+            finally:
+                # If the disk is full, their files make room for the last events and the summary.
+                self._release_all(queued)
+
+        return write_and_release()
 
     # -- threads -----------------------------------------------------------------------------------
 

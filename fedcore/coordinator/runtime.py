@@ -11,7 +11,7 @@ import math
 import os
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from fedcore._util.process.log import log_failure
 from fedcore.aggregation.tensors.errors import InvalidResultError
@@ -56,6 +56,8 @@ if TYPE_CHECKING:
     from fedcore.coordinator.storage.spool import Spool, Upload
     from fedcore.engine.engine import Engine
     from fedcore.runs.event_log import EventLog
+
+_Written = TypeVar("_Written")
 
 _MAX_MESSAGE_CHARS = 2000
 _LISTED_SLOW_WORKERS = 3
@@ -305,7 +307,8 @@ class Runtime:
                 assert upload is not None
                 self.aggregator.add(upload, worker, weight, index)
             case msg.PersistSum(state):
-                self._run_in_background(self._persist_sum(self._with_run_identity(state)))
+                holding = self.aggregator.hold(self._with_run_identity(state))
+                self._write_in_background(holding, self._report_held_sum)
             case msg.ResumeSum(updates):
                 self._scheme.resume_sum(updates)
             case msg.ForgetUpdates():
@@ -317,16 +320,17 @@ class Runtime:
             case msg.AdoptInitial(upload_id, checkpoint):
                 upload = self.uploads.take(upload_id)
                 state = self._with_run_identity(checkpoint)
-                self._commit_in_background(self._store_initial_model(upload, state))
+                storing = self._store_initial_model(upload, state)
+                self._write_in_background(storing, self._report_commit)
             case msg.RenewRequest(checkpoint):
                 assert isinstance(self.aggregator, StrategyAggregator)
                 state = self._with_run_identity(checkpoint)
                 renewing = self.aggregator.renew_request(state, self.event_log.sync)
-                self._commit_in_background(renewing)
+                self._write_in_background(renewing, self._report_commit)
             case msg.AggregateRound(version, checkpoint, masked):
                 state = self._with_run_identity(checkpoint)
                 finishing = self.aggregator.finish(version, state, self.event_log.sync, masked)
-                self._commit_in_background(finishing)
+                self._write_in_background(finishing, self._report_commit)
 
     async def confirm_end(self) -> bool:
         """Return whether the job has ended. If so, wait until a crash cannot undo that."""
@@ -338,12 +342,6 @@ class Runtime:
         """Write the final files, and start to commit them."""
         self._result_writer.write(end)
         self._end_committed = self._commit_end()
-
-    def _run_in_background(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
 
     async def _store_initial_model(
         self, upload: Upload | None, state: Mapping[str, Any]
@@ -403,8 +401,15 @@ class Runtime:
         self._release_upload(source)
         return copy
 
-    def _commit_in_background(self, writing: Coroutine[Any, Any, CheckpointResult]) -> None:
-        task = self._run_in_background(self._report_commit(writing))
+    def _write_in_background(
+        self,
+        writing: Coroutine[Any, Any, _Written],
+        report: Callable[[Awaitable[_Written]], Coroutine[Any, Any, None]],
+    ) -> None:
+        """Start a task in which ``report`` waits for a write, and tells the engine its outcome."""
+        task = asyncio.get_running_loop().create_task(report(writing))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
         task.add_done_callback(lambda _: writing.close())  # it may be canceled before it starts
 
     async def _report_commit(self, writing: Awaitable[CheckpointResult]) -> None:
@@ -424,9 +429,10 @@ class Runtime:
         except Exception as error:  # noqa: BLE001 - as in `handle`
             self._end_because_of_bug(error)
 
-    async def _persist_sum(self, state: Mapping[str, Any]) -> None:
+    async def _report_held_sum(self, holding: Awaitable[None]) -> None:
+        """Wait until a masked sum is stored, and tell the engine how that went."""
         try:
-            await self.aggregator.hold(state)
+            await holding
         except BucketError:
             pass  # as in `_report_commit`
         except OSError as error:

@@ -251,6 +251,7 @@ class StrategyAggregator(Aggregator):
         else:
             plan.reducer.finish(self._append_to_aggregate, last=last_files)
         aggregated_at = time.monotonic()
+        state = self._with_lost_precision(version, state)
 
         replies = []
         if plan.keeps_replies:

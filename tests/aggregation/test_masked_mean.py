@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import numpy as np
 import pytest
 from hypothesis import given, settings
@@ -17,6 +19,7 @@ from fedcore.aggregation.tensors.update import ModelBytes, Update
 from fedcore.privacy.secure_aggregation.encoding import SecureCodec, UploadFormat
 from fedcore.privacy.secure_aggregation.masks import Masks
 from fedcore.privacy.secure_aggregation.mean import MaskedMean
+from fedcore.privacy.secure_aggregation.ring import signed
 from fedcore.protocol.groups import make_groups
 from fedcore.protocol.messages import FixedPointEncoding
 from fedcore.protocol.reasons import Rejection
@@ -45,11 +48,13 @@ def secure(
     groups=1,
     dropouts=0,
     spoil=bytes,
+    early=2,
     **options,
 ):
     """Return the aggregate of (tensors, samples) pairs, and its accumulator.
 
-    The last ``dropouts`` only take part in the agreement.
+    The last ``dropouts`` only take part in the agreement. The first ``early`` updates go into
+    running sums, and the others are added while the sums are saved.
     """
     stored = files.base(base, **options)
     members = make_groups(
@@ -72,18 +77,18 @@ def secure(
         for group in members
     ]
     keys = {index: bytes([index]) * 32 for index in range(len(updates) - dropouts)}
+    uploads = []
     for index, key in keys.items():
         body = spoil(sealed[index].mask(agreed[index % groups], Masks([key])))
         checked = SecureCodec(encoding).validator(stored, len(body), None).finish()
-        first.add(
+        uploads.append(
             UpdateFile(checked, files.read_at(body), f"worker-{index}", updates[index][1], index)
         )
-    mean.load(
-        files.read_at(b"".join(map(bytes, first.dump()))),
-        first.updates,
-    )
+    first.add(*uploads[:early])
+    saved = b"".join(map(bytes, first.dump(*uploads[early:])))
+    mean.load(files.read_at(saved), first.updates)
     for group in members:
-        mean.unmask(
+        mean.open(
             group.number,
             Masks([], [keys[index] for index in group.organisations if index in keys]),
             agreed[group.number],
@@ -258,6 +263,69 @@ def test_each_large_tensor_has_its_own_scale(files, terms, groups, error):
     assert not mean.imprecise
 
 
+@pytest.mark.parametrize("seed", range(6))
+def test_interleaved_exact_and_scaled_tensors_of_several_groups_give_the_plain_mean(files, seed):
+    """As with BatchNorm, small statistics and counters lie between the weights.
+
+    Each group changes the weights by another order of magnitude, and so has its own exponents. The
+    changes are multiples of every step, so that even the scaled tensors have no rounding error.
+    """
+    generator = np.random.default_rng(seed)
+    workers, groups = [(4, 1), (33, 2), (9, 3)][seed % 3]
+    dropouts = int(generator.integers(2))
+    sizes = generator.permutation([101, 1003, 66_001])
+
+    def draw(magnitude):
+        tensors = {}
+        for layer, size in enumerate(sizes):
+            tensors |= {
+                f"{layer}.a_weight": np.float32(generator.integers(-99, 99, size) * magnitude),
+                f"{layer}.b_running_var": np.float32(generator.lognormal(0, 9, 3)),
+                f"{layer}.c_batches": np.array(generator.integers(2**40)),
+                f"{layer}.d_histogram": generator.integers(2**40, size=5),
+            }
+        return tensors
+
+    base = draw(0)
+    roles = {f"{layer}.b_running_var": "statistic" for layer in range(3)}
+    roles |= {f"{layer}.d_histogram": "sum" for layer in range(3)}
+    options = {"metadata": {"fedcore.roles": json.dumps(roles)}}
+    updates = [
+        (draw(32 ** (index % groups)), int(generator.integers(1, 9))) for index in range(workers)
+    ]
+    body, mean = secure(
+        files,
+        base,
+        updates,
+        FixedPointEncoding(exact_bytes=1000),
+        groups=groups,
+        dropouts=dropouts,
+        early=int(generator.integers(workers + 1)),
+        **options,
+    )
+
+    expected = load(plain(files, base, updates[: workers - dropouts], **options))
+    for name, tensor in load(body).items():
+        if name.endswith("weight"):  # each group's share of the mean is rounded to float64
+            np.testing.assert_allclose(tensor, expected[name], rtol=2**-23, atol=1e-10)
+        else:
+            assert tensor.tobytes() == expected[name].tobytes(), name
+    assert not mean.imprecise
+
+
+@given(st.lists(st.tuples(st.integers(0, 5000), st.integers(0, 40)), max_size=5))
+def test_masks_can_be_applied_in_any_order(ranges):
+    keys = [bytes([1]) * 32], [bytes([2]) * 32]
+    in_order = np.zeros(5040, np.uint64)
+    Masks(*keys).apply(in_order, 40)
+    masks = Masks(*keys)
+    for start, count in ranges * 2:
+        words = np.zeros(count, np.uint64)
+        masks.seek(5 * start)
+        masks.apply(words, 40)
+        assert np.array_equal(signed(words, 40), signed(in_order[start : start + count], 40))
+
+
 @pytest.mark.parametrize("encoding", [FixedPointEncoding(), SCALED], ids=["exact", "scaled"])
 def test_unchanged_weights_keep_every_bit(files, encoding):
     base = {
@@ -367,6 +435,26 @@ def test_a_scale_that_fits_only_a_lost_update_is_reported(files):
         "w"
     }
     assert not secure(files, base, [(usual, 1)] * 3 + [(huge, 1)], SCALED)[1].imprecise
+
+
+@pytest.mark.parametrize("place", [0, -1])
+def test_a_large_change_in_any_chunk_justifies_the_scale(files, place):
+    base = {"w": np.zeros(70_000, np.float32)}
+    changed = {"w": base["w"].copy()}
+    changed["w"][place] = 1
+    assert not secure(files, base, [(changed, 1)] * 3, SCALED)[1].imprecise
+
+
+def test_a_step_in_a_tensor_that_no_member_has_changed_is_refused(files):
+    base = {"w": np.zeros(70_000, np.float32)}
+
+    def change_last_word(body):
+        spoiled = bytearray(body)
+        spoiled[-4] ^= 1
+        return bytes(spoiled)
+
+    with pytest.raises(InvalidResultError, match="a worker sent wrong values or masks"):
+        secure(files, base, [(base, 1)] * 3, SCALED, spoil=change_last_word)
 
 
 @pytest.mark.parametrize("exact_bytes", [0, 1000])

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedcore.aggregation.exact_mean import Workspace
-    from fedcore.aggregation.tensors.model_file import BaseVersion
+    from fedcore.aggregation.tensors.model_file import BaseVersion, UpdateFile
     from fedcore.aggregation.tensors.request import RequestFile
     from fedcore.aggregation.tensors.safetensors_header import Layout
     from fedcore.coordinator.storage.held_sums import HeldSums
@@ -100,19 +100,24 @@ class MaskedScheme(Scheme):
         """Return the SHA-256 of a global model. The fast checksum of its ID could be forged."""
         return hash_file(path)
 
-    def hold_sum(self, state: Mapping[str, Any]) -> None:
-        """Store the masked sum of all updates so far, with the engine's state."""
-        self._held_sums.write(self._mean.dump(), state)
+    def hold_sum(self, last: Sequence[UpdateFile], state: Mapping[str, Any]) -> None:
+        """Store the masked sum of the updates so far and the last ones, with the engine's state."""
+        self._held_sums.write(self._mean.dump(*last), state)
+        # From here on, the round goes the same way with and without a restart.
+        self.resume_sum(self._mean.updates)
 
     def resume_sum(self, updates: Sequence[tuple[int, int]]) -> None:
         """Continue with the stored sum, given the index and weight of each worker in it."""
         self._mean.load(open_reader(self._held_sums.words), updates)
 
-    def open_sum(self, round_number: int, answers: SecureSum) -> PrecisionLost | None:
-        """Remove the masks from each group's sum. Return an event if tensors lost precision."""
+    def open_sum(self, answers: SecureSum) -> None:
+        """Recover the masks of each group's sum. They are removed while the mean is taken."""
         for part in answers.parts:
             masks = answers.recover_masks(part)
-            self._mean.unmask(part.group.number, masks, answers.exponents(part))
+            self._mean.open(part.group.number, masks, answers.exponents(part))
+
+    def find_lost_precision(self, round_number: int) -> PrecisionLost | None:
+        """Return an event if the scale of some tensors was too coarse for their change."""
         imprecise = sorted(self._mean.imprecise)
         if not imprecise:
             return None
@@ -122,9 +127,14 @@ class MaskedScheme(Scheme):
         """Return the size of a masked upload."""
         return UploadFormat(layout, self._encoding).size_bytes
 
-    def sum_sizes(self, layout: Layout, *, has_one_pass: bool) -> SumSizes:  # noqa: ARG002 - a masked sum always lasts until it is unmasked
+    def sum_sizes(self, layout: Layout, *, has_one_pass: bool) -> SumSizes:
         """Return the size of all groups' sums. They are stored in the format of an upload."""
         upload = UploadFormat(layout, self._encoding)
-        words = sum(section.tensor.values * section.digits for section in upload.sections)
+        sections = upload.sections
+        # One pass adds the updates straight into the stored sum. Only the exact tensors then have
+        # running sums, once they are unmasked.
+        if has_one_pass:
+            sections = [section for section in sections if section.is_exact]
+        words = sum(section.tensor.values * section.digits for section in sections)
         groups = len(self.spec.groups(1))
         return SumSizes(running=groups * words * SUM_BYTES, stored=groups * upload.size_bytes)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from fedcore.aggregation.codecs.codec import Codec
     from fedcore.aggregation.exact_mean import Mean, Workspace
-    from fedcore.aggregation.tensors.model_file import BaseVersion
+    from fedcore.aggregation.tensors.model_file import BaseVersion, UpdateFile
     from fedcore.aggregation.tensors.request import RequestFile
     from fedcore.aggregation.tensors.safetensors_header import Layout
     from fedcore.coordinator.storage.held_sums import HeldSums
@@ -127,18 +127,22 @@ class Scheme(ABC):
         """Return the SHA-256 of a global model if the workers compare it, and otherwise ""."""
         return ""
 
+    def find_lost_precision(self, round_number: int) -> PrecisionLost | None:
+        """Return an event if the mean that has just been taken is imprecise."""
+        return None
+
     # -- a sum that is opened in further steps; only a protocol that has these asks for them -------
 
-    def hold_sum(self, state: Mapping[str, Any]) -> None:
-        """Store the sum of the open round, with the engine's state."""
+    def hold_sum(self, last: Sequence[UpdateFile], state: Mapping[str, Any]) -> None:
+        """Add the last updates, and store the sum of the open round with the engine's state."""
         raise NotImplementedError
 
     def resume_sum(self, updates: Sequence[tuple[int, int]]) -> None:
         """Continue with the stored sum, given the index and weight of each worker in it."""
         raise NotImplementedError
 
-    def open_sum(self, round_number: int, answers: SecureSum) -> PrecisionLost | None:
-        """Make the sum readable with the workers' answers. Return an event if it is imprecise."""
+    def open_sum(self, answers: SecureSum) -> None:
+        """Make the stored sum readable with the workers' answers."""
         raise NotImplementedError
 
     # -- the disk ----------------------------------------------------------------------------------
@@ -151,5 +155,6 @@ class Scheme(ABC):
     def sum_sizes(self, layout: Layout, *, has_one_pass: bool) -> SumSizes:
         """Return the size of a round's sums, for a model with this layout.
 
-        With ``has_one_pass``, all updates are added in the pass that writes the new model.
+        With ``has_one_pass``, all updates are added in the pass that writes the new model, or the
+        stored sum.
         """

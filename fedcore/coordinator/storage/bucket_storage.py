@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from fedcore.aggregation.tensors.model_file import CheckedLayout, Write
     from fedcore.coordinator.config import CoordinatorOptions
     from fedcore.coordinator.job_file import JobInput
-    from fedcore.coordinator.storage.checkpoints import StoredVersion, WriteBody
+    from fedcore.coordinator.storage.checkpoints import AmendState, StoredVersion, WriteBody
     from fedcore.runs.continuation import RunMismatchError
 
 EVENTS_SECONDS = 30.0
@@ -240,6 +240,7 @@ class _CommittedCheckpoints(CheckpointStore):
         write_body: WriteBody,
         state: Mapping[str, Any],
         sync_also: Sequence[Callable[[], None]] = (),
+        amend_state: AmendState = dict,
     ) -> StoredVersion:
         """Write a version, upload its weights meanwhile, and commit it."""
         upload = self._working_copy.begin_upload()
@@ -252,7 +253,7 @@ class _CommittedCheckpoints(CheckpointStore):
 
             return write_body(write_both, write_state)
 
-        stored = super().commit(version, write_and_upload, state, sync_also)
+        stored = super().commit(version, write_and_upload, state, sync_also, amend_state)
         with self._commit_guard():
             self._working_copy.commit(
                 entries=(VERSIONS, RESULTS), uploads={f"{VERSIONS}/{stored.path.name}": upload}

@@ -53,6 +53,9 @@ if TYPE_CHECKING:
 WriteBody: TypeAlias = "Callable[[Write, Write], CheckedLayout]"
 """A function that takes two writers, one for the model and one for the algorithm's state, if any.
 It returns the model's checked layout."""
+AmendState: TypeAlias = "Callable[[Mapping[str, Any]], Mapping[str, Any]]"
+"""A function that returns the state of the job, with what has come to light while the model was
+written."""
 
 _SCHEMA = 3
 """Version of the format. A checkpoint of any other is refused."""
@@ -224,6 +227,7 @@ class CheckpointStore:
         write_body: WriteBody,
         state: Mapping[str, Any],
         sync_also: Sequence[Callable[[], None]] = (),
+        amend_state: AmendState = dict,
     ) -> StoredVersion:
         """Write a version and sync it to disk, then remove the versions that are no longer kept.
 
@@ -238,6 +242,8 @@ class CheckpointStore:
         sync_also : sequence of callable
             Functions that sync other files that must be on disk before this version is committed.
             They run in parallel with its syncs.
+        amend_state : callable
+            See `AmendState`. It is called after ``write_body``.
 
         Raises
         ------
@@ -245,7 +251,7 @@ class CheckpointStore:
             The directory cannot be written; earlier versions are intact.
         """
         try:
-            return self._commit(version, write_body, state, sync_also)
+            return self._commit(version, write_body, state, sync_also, amend_state)
         except Exception:
             self._remove_unfinished(version)
             raise
@@ -256,6 +262,7 @@ class CheckpointStore:
         write_body: WriteBody,
         state: Mapping[str, Any],
         sync_also: Sequence[Callable[[], None]],
+        amend_state: AmendState,
     ) -> StoredVersion:
         """Do the work of `commit`, which cleans up if this fails."""
         # 1. Link the versions that this checkpoint retains, before any of them is pruned.
@@ -270,7 +277,8 @@ class CheckpointStore:
         }
 
         # 2. Write and sync the files under temporary names. Renaming them commits the version.
-        stored = self._write_parts(version, write_body, state, checksums, sync_also)
+        final_state = partial(amend_state, state)
+        stored = self._write_parts(version, write_body, final_state, checksums, sync_also)
         self._rename_parts(version)
 
         # 3. Remove what is no longer needed. The versions that the previous checkpoint retains
@@ -300,7 +308,7 @@ class CheckpointStore:
         self,
         version: int,
         write_body: WriteBody,
-        state: Mapping[str, Any],
+        final_state: Callable[[], Mapping[str, Any]],
         retained_checksums: Mapping[str, str],
         sync_also: Sequence[Callable[[], None]],
     ) -> StoredVersion:
@@ -323,7 +331,7 @@ class CheckpointStore:
             # The JSON file has the checksums of the others.
             checksum = model.digest.hexdigest()
             full_state = {
-                **state,
+                **final_state(),
                 "schema": _SCHEMA,
                 "base": checksum,
                 "size_bytes": model.size_bytes,

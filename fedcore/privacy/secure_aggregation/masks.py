@@ -35,10 +35,24 @@ class Masks:
     """
 
     def __init__(self, added: Iterable[bytes], subtracted: Iterable[bytes] = ()) -> None:
-        self._added = [_stream(key) for key in added]
-        self._subtracted = [_stream(key) for key in subtracted]
+        self._added_keys = list(added)
+        self._subtracted_keys = list(subtracted)
+        self._start_streams(offset=0)
         # The cipher requires room for one block more than it writes.
         self._memory = np.empty(len(_ZEROS) + _BLOCK_BYTES, np.uint8).data
+
+    def seek(self, offset: int) -> None:
+        """Continue with the words that begin at this byte of an upload.
+
+        This is for removing masks. Two words that get the same mask reveal their difference.
+        """
+        if offset != self._offset:
+            self._start_streams(offset)
+
+    def _start_streams(self, offset: int) -> None:
+        self._added = [_stream(key, offset) for key in self._added_keys]
+        self._subtracted = [_stream(key, offset) for key in self._subtracted_keys]
+        self._offset = offset
 
     def apply(self, words: Words, width: int) -> None:
         """Apply the next part of all masks to words of ``width`` bits, in place.
@@ -55,7 +69,13 @@ class Masks:
             for stream in self._subtracted:
                 stream.update_into(zeros, self._memory)
                 add_packed(piece, self._memory, width, subtract=True)
+            self._offset += zeros.nbytes
 
 
-def _stream(key: bytes) -> CipherContext:
-    return Cipher(algorithms.AES(key), modes.CTR(bytes(_BLOCK_BYTES))).encryptor()
+def _stream(key: bytes, offset: int) -> CipherContext:
+    """Return the key stream from its byte ``offset`` on."""
+    counter, skipped_bytes = divmod(offset, _BLOCK_BYTES)
+    mode = modes.CTR(counter.to_bytes(_BLOCK_BYTES, "big"))
+    stream = Cipher(algorithms.AES(key), mode).encryptor()
+    stream.update(bytes(skipped_bytes))
+    return stream

@@ -11,7 +11,7 @@ from __future__ import annotations
 import heapq
 import math
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 import numpy as np
 
@@ -45,7 +45,7 @@ from fedcore.privacy.secure_aggregation.ring import (
 from fedcore.protocol.cohort import NO_CHANGE
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from numpy.typing import NDArray
 
@@ -58,6 +58,9 @@ if TYPE_CHECKING:
     from fedcore.privacy.secure_aggregation.ring import Words
     from fedcore.protocol.groups import WorkerGroup
     from fedcore.protocol.messages import FixedPointEncoding
+
+_Chunk: TypeAlias = "tuple[UploadSection, int, int]"
+"""A section, the flat index of the chunk's first value, and its number of values."""
 
 _MIN_CHUNKS = 4
 """Minimum number of chunks that justifies a thread."""
@@ -72,19 +75,26 @@ _MAX_SAFE_EXPONENT = 1000
 """Powers of two with a smaller exponent, positive or negative, are normal float64 numbers."""
 
 
-class _Upload(NamedTuple):
-    """Where to read a masked update or a saved sum, and the group whose sum it is added to."""
+class _OpenedGroup(NamedTuple):
+    """What it takes to read the sum of one group."""
 
-    group: int
-    read_at: ReadAt
-    offset: int
+    masks: Masks
+    exponents: Sequence[int]
+    members: int
+    """Number of updates in the sum."""
 
 
 class MaskedMean:
     """Weighted mean of masked updates, or their sum, with the methods of `ExactMean`.
 
-    Each group has its own exponents, and so its own sums. They take 8 bytes per word of an upload,
-    and are stored chunk by chunk.
+    Each group has its own exponents, and so its own sum. A round has these steps, of which only
+    `add`, `dump` and `pieces` pass over the model:
+
+    1. `add` keeps running sums of the early updates, with 8 bytes per word of an upload.
+    2. `dump` adds the last updates, and yields the sums for the caller to save.
+    3. `load` takes the saved sums. A restarted coordinator begins here.
+    4. `open` takes the masks of each group.
+    5. `pieces` reads the saved sums, removes the masks and yields the mean.
 
     Parameters
     ----------
@@ -103,7 +113,7 @@ class MaskedMean:
         Index of the worker and samples of each update that was added.
     imprecise : set of str
         Names of the tensors whose change is too small for the scale that a group agreed on.
-        `unmask` finds them.
+        It is complete once `pieces` has been exhausted.
     """
 
     def __init__(
@@ -126,146 +136,131 @@ class MaskedMean:
             worker_indexes = group.organisations.keys()
             self._group_of |= dict.fromkeys(worker_indexes, group.number)
         self._store = workspace.create_store()
-        self._groups: set[int] = set()
-        """The groups that have updates so far."""
-        self._exponents: dict[int, Sequence[int]] = {}
-        """The exponents of each group whose sum has been unmasked."""
+        self._read_saved: ReadAt | None = None
+        self._saved_offsets: dict[int, int] = {}
+        """Where each group's sum begins among the saved bytes."""
+        self._opened: dict[int, _OpenedGroup] = {}
+
+    @property
+    def _groups(self) -> list[int]:
+        """The groups that have updates so far, in the order of their saved sums."""
+        return sorted({self._group_of[index] for index, _ in self.updates})
 
     # -- masked sums -------------------------------------------------------------------------------
 
     def add(self, *updates: UpdateFile) -> None:
-        """Add masked updates to the sums of their groups."""
-        uploads = [
-            _Upload(self._group_of[update.index], update.readinto_at, offset=0)
-            for update in updates
-        ]
-        self._add(uploads)
-        self.updates += [(update.index, update.samples) for update in updates]
+        """Add masked updates to the running sums of their groups, on the workspace's threads."""
+        updates_by_group = self._split_by_group(updates)
 
-    def _add(self, uploads: Sequence[_Upload]) -> None:
-        """Add the words of each upload to the sum of its group, on the workspace's threads."""
-        self._groups |= {upload.group for upload in uploads}
-
-        # Each lane adds all uploads to its own share of the chunks.
+        # Each lane adds all updates to its own share of the chunks.
         lanes = len(self._workspace.buffers)
         chunks_per_lane = max(ceil_div(len(self._chunks), lanes), _MIN_CHUNKS)
         jobs = [
-            partial(self._add_chunks, uploads, self._chunks[first : first + chunks_per_lane])
+            partial(
+                self._add_chunks, updates_by_group, self._chunks[first : first + chunks_per_lane]
+            )
             for first in range(0, max(len(self._chunks), 1), chunks_per_lane)
         ]
         wait = self._workspace.start_all(jobs)
         wait()
+        self.updates += [(update.index, update.samples) for update in updates]
+
+    def _split_by_group(self, updates: Sequence[UpdateFile]) -> dict[int, list[UpdateFile]]:
+        updates_by_group: dict[int, list[UpdateFile]] = {}
+        for update in updates:
+            updates_by_group.setdefault(self._group_of[update.index], []).append(update)
+        return updates_by_group
 
     def _add_chunks(
-        self, uploads: Sequence[_Upload], chunks: Sequence[tuple[UploadSection, int, int]]
+        self, updates_by_group: Mapping[int, Sequence[UpdateFile]], chunks: Sequence[_Chunk]
     ) -> None:
         memory = np.empty(8 * CHUNK_WORDS, np.uint8).data
-        uploads_by_group: dict[int, list[_Upload]] = {}
-        for upload in uploads:
-            uploads_by_group.setdefault(upload.group, []).append(upload)
-        for section, start, count in chunks:
-            packed = memory[: section.packed_bytes(count)]
-            for group, group_uploads in uploads_by_group.items():
-                words = self._load_chunk(group, section, start, count)
-                for upload in group_uploads:
-                    read_exactly(upload.read_at, upload.offset + section.byte_offset(start), packed)
-                    add_packed(words, packed, section.width)
-                self._store_chunk(group, section, start, words)
+        for chunk in chunks:
+            section, start, _ = chunk
+            for group, updates in updates_by_group.items():
+                words = self._sum_with(group, chunk, updates, memory)
+                self._store.put((group, section.position, start), [words])
 
-    def _load_chunk(self, group: int, section: UploadSection, start: int, count: int) -> Words:
-        """Return a group's sum of one chunk, of shape (count * digits,)."""
-        arrays = self._store.get((group, section.position, start))
-        return np.zeros(count * section.digits, np.uint64) if arrays is None else arrays[0]
+    def _sum_with(
+        self, group: int, chunk: _Chunk, updates: Sequence[UpdateFile], memory: memoryview
+    ) -> Words:
+        """Return a group's running sum of one chunk plus these updates, of shape (count * digits,).
 
-    def _store_chunk(self, group: int, section: UploadSection, start: int, words: Words) -> None:
-        self._store.put((group, section.position, start), [words])
-
-    def _load_words(self, group: int, section: UploadSection, start: int, stop: int) -> Words:
-        """Return a copy of a group's sum of the values from flat index ``start`` to ``stop``."""
-        first_start = start - start % section.chunk_values
-        chunks = []
-        for chunk_start in range(first_start, stop, section.chunk_values):
-            count = min(section.chunk_values, section.tensor.values - chunk_start)
-            chunks.append(self._load_chunk(group, section, chunk_start, count))
-        first_word = (start - first_start) * section.digits
-        word_count = (stop - start) * section.digits
-        return np.concatenate(chunks)[first_word : first_word + word_count]
-
-    def dump(self) -> Iterator[memoryview]:
-        """Yield the sum of each group in the format of an upload, piece by piece.
-
-        The memory of a piece is reused.
+        The updates are read into ``memory``.
         """
+        section, start, count = chunk
+        arrays = self._store.get((group, section.position, start))
+        words = np.zeros(count * section.digits, np.uint64) if arrays is None else arrays[0]
+        packed = memory[: section.packed_bytes(count)]
+        for update in updates:
+            read_exactly(update.readinto_at, section.byte_offset(start), packed)
+            add_packed(words, packed, section.width)
+        return words
+
+    def dump(self, *last: UpdateFile) -> Iterator[memoryview]:
+        """Add the last updates, and yield the sum of each group in the format of an upload.
+
+        The memory of a piece is reused. The running sums cannot be used afterwards.
+        """
+        self.updates += [(update.index, update.samples) for update in last]
+        last_by_group = self._split_by_group(last)
         memory = np.empty(8 * CHUNK_WORDS, np.uint8).data
-        for group in sorted(self._groups):
-            for section, start, count in self._chunks:
-                section.pack(self._load_chunk(group, section, start, count), memory)
+        for group in self._groups:
+            for chunk in self._chunks:
+                section, _, count = chunk
+                words = self._sum_with(group, chunk, last_by_group.get(group, ()), memory)
+                section.pack(words, memory)
                 yield memory[: section.packed_bytes(count)]
 
     def load(self, read_at: ReadAt, updates: Sequence[tuple[int, int]]) -> None:
-        """Restore the sums from the bytes of `dump`.
+        """Continue with the bytes of `dump`, which must stay readable.
 
         ``updates`` has the index and weight of each worker in them.
         """
-        groups = sorted({self._group_of[index] for index, _ in updates})
-        saved_sums = [
-            _Upload(group, read_at, offset=position * self._format.size_bytes)
-            for position, group in enumerate(groups)
-        ]
-        self._add(saved_sums)
-        self.updates += updates
+        self.updates = list(updates)
+        self._read_saved = read_at
+        self._saved_offsets = {
+            group: position * self._format.size_bytes for position, group in enumerate(self._groups)
+        }
 
-    def unmask(self, group: int, masks: Masks, exponents: Sequence[int]) -> None:
-        """Remove the masks from the sum of a group whose members have agreed on these exponents.
+    def open(self, group: int, masks: Masks, exponents: Sequence[int]) -> None:
+        """Take the masks that open a group's sum, and the exponents that its members agreed on.
 
         Raises
         ------
         InvalidResultError
-            The result is not a sum of valid updates.
+            The exponents do not fit the model.
         """
         if len(exponents) != self._format.scales:
             raise InvalidResultError(
                 f"the members agreed on {len(exponents)} exponents, but {self._format.scales} "
                 "tensors are scaled"
             )
-        self._exponents[group] = exponents
         members = sum(self._group_of[index] == group for index, _ in self.updates)
-        for section in self._format.sections:
-            largest_sum = self._unmask_section(group, section, masks)
-            if section.scale is None:
-                continue  # `pieces` checks the exact tensors
+        self._opened[group] = _OpenedGroup(masks, exponents, members)
 
-            # Wrong masks leave random words, which almost surely exceed what valid terms add up to.
-            is_changed = exponents[section.scale] != NO_CHANGE
-            largest_term = 1 << section.term_bits if is_changed else 0
-            if largest_sum > members * largest_term:
-                raise _invalid_sum(section)
-            if is_changed and _is_imprecise(section, largest_sum):
-                self.imprecise.add(section.tensor.name)
+    def _read_unmasked(self, group: int, section: UploadSection, start: int, count: int) -> Words:
+        """Return a group's saved sum of some values, without masks, of shape (count * digits,)."""
+        assert self._read_saved is not None
+        offset = section.byte_offset(start)
+        packed = np.empty(section.packed_bytes(count), np.uint8).data
+        read_exactly(self._read_saved, self._saved_offsets[group] + offset, packed)
+        words = np.zeros(count * section.digits, np.uint64)
+        add_packed(words, packed, section.width)
 
-    def _unmask_section(self, group: int, section: UploadSection, masks: Masks) -> int:
-        """Remove the masks from the sum of one tensor, in place.
-
-        If the tensor is scaled, also convert its words to int64, and return their largest
-        magnitude. Otherwise return 0.
-        """
-        peak = 0
-        for start, count in section.chunks():
-            words = self._load_chunk(group, section, start, count)
-            masks.apply(words, section.width)
-            if section.scale is not None:
-                sums = words.view(np.int64)
-                sums[:] = signed(words, section.width)
-                peak = max(peak, int(sums.max()), -int(sums.min()))
-            self._store_chunk(group, section, start, words)
-        return peak
+        # The tensors are not read in the order of the upload, and some are read twice.
+        masks = self._opened[group].masks
+        masks.seek(offset)
+        masks.apply(words, section.width)
+        return words
 
     # -- the mean ----------------------------------------------------------------------------------
 
     def pieces(self, *last: UpdateFile) -> Iterator[MeanPiece]:
         """Yield the mean in the order of the global model, rounded to each tensor's dtype.
 
-        Call `unmask` first. Each tensor is computed by one of three methods.
+        Call `open` for each group first. Each tensor is computed by one of three methods. Any piece
+        may reveal that the sum is invalid, so publish none before the last.
 
         Raises
         ------
@@ -274,10 +269,10 @@ class MaskedMean:
         InvalidResultError
             The result overflows its dtype, or is not a sum of valid updates.
         """
-        assert not last, "updates cannot be added to a sum that has been unmasked"
+        assert not last, "updates cannot be added to a sum that has been saved"
         if not self.updates:
             raise NoUpdatesError("cannot compute a mean without updates")
-        groups = sorted(self._groups)
+        groups = self._groups
 
         # 1. Sums of int64 can often be read off directly.
         integer_sums = self._integer_sums(groups)
@@ -310,7 +305,7 @@ class MaskedMean:
         """Return the total of these groups' unmasked sums, for one part of an exact tensor."""
         total = ExactSum(part.dtype, part.stop - part.start)
         for group in groups:
-            words = self._load_words(group, section, part.start, part.stop)
+            words = self._read_unmasked(group, section, part.start, part.stop - part.start)
             state = _to_sum_state(part.dtype, words.reshape(-1, section.digits))
             # A valid update has an infinity or NaN only where the global model has it.
             if state.constants.size and not self._has_constants(
@@ -334,7 +329,7 @@ class MaskedMean:
             if not section.is_integer_sum or section.tensor.nbytes > free_bytes:
                 continue
             free_bytes -= section.tensor.nbytes
-            words = self._load_words(groups[0], section, 0, section.tensor.values)
+            words = self._read_unmasked(groups[0], section, 0, section.tensor.values)
             raw = kernels.summed_values(words)
             if raw is not None:
                 pieces[section.position] = MeanPiece(section.position, 0, raw)
@@ -353,30 +348,68 @@ class MaskedMean:
 
     def _scaled_pieces(self, groups: Sequence[int], samples: int) -> Iterator[MeanPiece]:
         """Yield the global model plus the mean delta, for each chunk of the scaled tensors."""
-        for section, start, count in self._chunks:
-            if section.scale is None:
+        for section in self._format.sections:
+            if section.is_exact:
                 continue
-            dtype = dtype_of(section.tensor)
-            divisor = 1 if self._base.layout.is_summed(section.tensor) else samples
-            raw = self._base.copy_values(section.tensor, start, count)
-            delta = np.zeros(count)
-            updated_raw = np.empty_like(raw)
-            try:
-                with np.errstate(over="raise", invalid="ignore"):
-                    # Each group has counted its deltas in steps of its own size.
-                    for group in groups:
-                        steps = self._load_chunk(group, section, start, count).view(np.int64)
-                        exponent = section.step_exponent(self._exponents[group][section.scale])
-                        delta += _times_power_of_two(steps / divisor, exponent)
-                    base_values = dtype.doubles(raw)[0]  # a float dtype gives a single array
-                    dtype.store(base_values + delta, updated_raw)
-            except FloatingPointError:
-                raise InvalidResultError(
-                    f"the aggregate of tensor {section.tensor.name!r} overflows {dtype.native}"
-                ) from None
-            # A value that no worker changes stays bit-identical.
-            np.copyto(raw, updated_raw, where=delta != 0)
-            yield MeanPiece(section.position, start, raw)
+            largest_sums = dict.fromkeys(groups, 0)
+            for start, count in section.chunks():
+                steps_by_group = {}
+                for group in groups:
+                    words = self._read_unmasked(group, section, start, count)
+                    steps = signed(words, section.width)
+                    largest_sum = max(int(steps.max()), -int(steps.min()))
+                    self._check_sum(group, section, largest_sum)
+                    largest_sums[group] = max(largest_sums[group], largest_sum)
+                    steps_by_group[group] = steps
+                yield self._add_mean_delta((section, start, count), steps_by_group, samples)
+
+            # Only a whole tensor shows whether its scale was too coarse.
+            for group, largest_sum in largest_sums.items():
+                is_changed = self._exponent(group, section) != NO_CHANGE
+                if is_changed and _is_imprecise(section, largest_sum):
+                    self.imprecise.add(section.tensor.name)
+
+    def _exponent(self, group: int, section: UploadSection) -> int:
+        """Return the exponent that a group has agreed on for a scaled tensor."""
+        assert section.scale is not None
+        return self._opened[group].exponents[section.scale]
+
+    def _check_sum(self, group: int, section: UploadSection, largest_sum: int) -> None:
+        """Raise `InvalidResultError` if a group's valid terms cannot add up to so many steps."""
+        # Wrong masks leave random words, which almost surely exceed what valid terms add up to.
+        is_changed = self._exponent(group, section) != NO_CHANGE
+        largest_term = 1 << section.term_bits if is_changed else 0
+        if largest_sum > self._opened[group].members * largest_term:
+            raise _invalid_sum(section)
+
+    def _add_mean_delta(
+        self, chunk: _Chunk, steps_by_group: Mapping[int, NDArray[np.int64]], samples: int
+    ) -> MeanPiece:
+        """Return a chunk of the global model plus the mean of its deltas.
+
+        Each group's sum of weighted deltas is int64, of shape (count,).
+        """
+        section, start, count = chunk
+        dtype = dtype_of(section.tensor)
+        divisor = 1 if self._base.layout.is_summed(section.tensor) else samples
+        raw = self._base.copy_values(section.tensor, start, count)
+        delta = np.zeros(count)
+        updated_raw = np.empty_like(raw)
+        try:
+            with np.errstate(over="raise", invalid="ignore"):
+                # Each group has counted its deltas in steps of its own size.
+                for group, steps in steps_by_group.items():
+                    exponent = section.step_exponent(self._exponent(group, section))
+                    delta += _times_power_of_two(steps / divisor, exponent)
+                base_values = dtype.doubles(raw)[0]  # a float dtype gives a single array
+                dtype.store(base_values + delta, updated_raw)
+        except FloatingPointError:
+            raise InvalidResultError(
+                f"the aggregate of tensor {section.tensor.name!r} overflows {dtype.native}"
+            ) from None
+        # A value that no worker changes stays bit-identical.
+        np.copyto(raw, updated_raw, where=delta != 0)
+        return MeanPiece(section.position, start, raw)
 
 
 def _is_imprecise(section: UploadSection, largest_sum: int) -> bool:

@@ -38,7 +38,8 @@ def make_spec(options):
         ({"aggregation.serverOptimizer": "fedadam"}, (15, 4, 0)),
         ({"transport.compression": True}, (6.25, 4, 0)),
         ({"privacy.unit": "client", "privacy.epsilon": 3}, (5, 4, 2)),
-        (SECURE, (5, 5, 3.25)),
+        (SECURE, (5, 5, 1.25)),
+        (SECURE | {"workers.replicas": 5}, (5, 6.25, 3.25)),
     ],
     ids=str,
 )
