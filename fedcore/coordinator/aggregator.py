@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping, Sequence
     from pathlib import Path
 
-    from fedcore.aggregation.tensors.model_file import Write
+    from fedcore.aggregation.tensors.model_file import ReadAt, Write
     from fedcore.aggregation.tensors.safetensors_header import Layout
     from fedcore.coordinator.reply_plan import ReplyPlan
     from fedcore.coordinator.schemes.scheme import Scheme
@@ -208,14 +208,12 @@ class Aggregator:
         If that fails, later updates are not added, and `finish` raises the error.
         """
         plan = self.plan
-        file = plan.codec.stored_as(
-            upload.checked,
-            upload.file.readinto_at,
-            worker,
-            weight,
-            index,
-            memory=upload.file.memory,
-        )
+        read_at: ReadAt = upload.file.readinto_at
+        memory = upload.file.memory
+        if upload.is_compressed:
+            read_at = plan.codec.reader(plan.base, read_at)
+            memory = None  # the weights exist only while they are read
+        file = plan.codec.stored_as(upload.checked, read_at, worker, weight, index, memory=memory)
         self._queue.append(_AcceptedUpdate(upload, file))
         if not self._is_worth_a_pass():
             return

@@ -486,8 +486,8 @@ class Api:
         if could_be_compressed and not identity.compression:
             runtime.transfers.uncompressed.add(Uncompressed.WORKER)
 
-        # The spool provides memory or a file for the decoded body.
-        stored_bytes = reply_format.decoded_bytes(size_bytes)
+        # The spool provides memory or a file for the body.
+        stored_bytes = reply_format.stored_bytes(size_bytes)
         if identity.round != _INITIAL_ROUND and runtime.must_hold_back_upload(stored_bytes):
             return _busy("the disk has no room until earlier updates have been added")
         try:
@@ -583,6 +583,7 @@ class Api:
             checked=checked,
             size_bytes=incoming.size_bytes,
             received_at=self._runtime.now(),
+            is_compressed=incoming.stays_compressed,
         )
         self._runtime.uploads.hold(upload)
         if incoming.report is None:

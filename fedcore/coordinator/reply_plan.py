@@ -52,15 +52,22 @@ class ReplyFormat:
     """Maximum L2 norm of the reply's delta from the base."""
     limits_sums: bool = False
     """Whether the reply goes into exact sums, which grow with the range of its values."""
+    is_clipped: bool = False
+    """Whether the coordinator clips the reply, which changes its stored weights in place."""
 
-    def decoded_bytes(self, upload_bytes: int) -> int:
-        """Return how much room an upload of this size needs once it is decoded."""
-        if self.base is not None and self.codec.compression:
+    @property
+    def stays_compressed(self) -> bool:
+        """Whether an upload is stored compressed, and decoded again whenever it is read."""
+        return bool(self.codec.compression) and not self.is_clipped
+
+    def stored_bytes(self, upload_bytes: int) -> int:
+        """Return how much room an upload of this size needs."""
+        if self.base is not None and self.codec.compression and not self.stays_compressed:
             return self.base.layout.file_bytes
         return upload_bytes
 
     def decoder(self) -> Decoder | None:
-        """Return a decoder for one upload, or None if it is stored as it arrives."""
+        """Return a decoder for one upload, or None if it is not compressed."""
         if self.base is None:
             return None
         return self.codec.decoder(self.base)
@@ -122,6 +129,8 @@ class ReplyPlanner:
         self._codec = scheme.create_codec()
         self._rule = scheme.spec.aggregation.rule
         self._workspace = workspace
+        # A masked update or a sum of updates cannot be clipped.
+        self._clip_norm = None if self._codec.additive else self._spec.aggregation.clip_norm
 
     def plan(self, stored: StoredVersion) -> ReplyPlan:
         """Return the plan of the round that starts from this global model."""
@@ -137,13 +146,11 @@ class ReplyPlanner:
         keeps_replies = self._rule.needs_each_update or strategy_needs_each_reply
         # A worker of a simulation then uploads its clients' single replies together, as a bundle.
         has_bundles = keeps_replies and self._spec.simulation is not None
-        # A masked update or a sum of updates cannot be clipped.
-        clip_norm = None if self._codec.additive else self._spec.aggregation.clip_norm
         return ReplyPlan(
             base=base,
             formats=self._bundle_formats(base) if has_bundles else self._formats(base),
             codec=self._codec,
-            clip_norm=clip_norm,
+            clip_norm=self._clip_norm,
             reducer=self._reducer(base, stored),
             keeps_replies=keeps_replies,
             has_bundles=has_bundles,
@@ -191,6 +198,7 @@ class ReplyPlanner:
             codec=codec,
             max_norm=self._spec.aggregation.max_norm,
             limits_sums=self._has_exact_sums(base),
+            is_clipped=self._clip_norm is not None,
         )
 
     def _has_exact_sums(self, base: BaseVersion) -> bool:

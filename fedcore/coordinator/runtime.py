@@ -366,17 +366,18 @@ class Runtime:
 
     def must_hold_back_upload(self, size_bytes: int) -> bool:
         """Return whether a new update has to wait, because the disk might otherwise fill up."""
-        files = self.spool.count_files_with(size_bytes)
-        if files is None:
+        growth_bytes = self.spool.count_growth_bytes(size_bytes)
+        if not growth_bytes:
             return False
-        # The check before the first round has counted so many.
+        spool_bytes = self.spool.count_reserved_bytes() + growth_bytes
+        # The check before the first round has counted so much.
         needs = estimate_disk(self._scheme, self.aggregator.layout)
-        if files * size_bytes <= needs.uploads:
+        if spool_bytes <= needs.uploads:
             return False
         # Waiting is useless if nothing is under way that would free a file.
         if not self.uploads_in_flight and not self.aggregator.is_adding:
             return False
-        missing_bytes = files * size_bytes - self.spool.count_disk_bytes()
+        missing_bytes = spool_bytes - self.spool.count_disk_bytes()
         return self.measure_room().free_bytes < needs.checkpoints + needs.sums + missing_bytes
 
     def _check_room(self, upload: Upload | None) -> None:

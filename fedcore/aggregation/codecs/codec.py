@@ -13,7 +13,7 @@ from fedcore.aggregation.tensors.validation import UpdateValidator
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from fedcore.aggregation.tensors.model_file import BaseVersion, CheckedLayout
+    from fedcore.aggregation.tensors.model_file import BaseVersion, CheckedLayout, ReadAt
     from fedcore.aggregation.tensors.safetensors_header import Layout
     from fedcore.aggregation.tensors.update import Update
     from fedcore.aggregation.tensors.validation import Rejected
@@ -46,8 +46,8 @@ class SealedUpdate:
 class Codec:
     """Encodes an update on the client, and decodes it on the coordinator.
 
-    A codec that compresses overrides `compression`, `encode`, `size` and `decoder`. An additive
-    codec overrides `validator` instead of `decoder`.
+    A codec that compresses overrides `compression`, `encode`, `size`, `decoder` and `reader`. An
+    additive codec overrides `validator` instead of the last two.
     """
 
     compression = ""
@@ -70,8 +70,12 @@ class Codec:
         return layout.file_bytes
 
     def decoder(self, base: BaseVersion) -> Decoder | None:  # noqa: ARG002 - for subclasses
-        """Return a decoder for one update, or None if uploads are stored as they arrive."""
+        """Return a decoder for one update, or None if uploads need no decoding."""
         return None
+
+    def reader(self, base: BaseVersion, read_body: ReadAt) -> ReadAt:  # noqa: ARG002 - for subclasses
+        """Return a reader of the file that `decoder` makes of a valid upload."""
+        return read_body
 
     def validator(
         self,
@@ -81,7 +85,7 @@ class Codec:
         *,
         limits_sums: bool = False,
     ) -> Validator:
-        """Return a validator for one stored upload; see `UpdateValidator` for the parameters."""
+        """Return a validator for one decoded upload; see `UpdateValidator` for the parameters."""
         return UpdateValidator(
             base, size_bytes=size_bytes, max_norm=max_norm, limits_sums=limits_sums
         )

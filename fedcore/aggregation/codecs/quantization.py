@@ -21,7 +21,9 @@ Schemes, ICML 2019, arXiv:1901.09847.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from dataclasses import dataclass, replace
+from itertools import accumulate
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -30,7 +32,7 @@ from fedcore._util.files.scratch import Buffer, ScratchBuffer, allocate, note_re
 from fedcore.aggregation.codecs.codec import Codec
 from fedcore.aggregation.tensors.dtypes import ceil_div, dtype_of, view_values
 from fedcore.aggregation.tensors.errors import InvalidHeaderError, InvalidResultError
-from fedcore.aggregation.tensors.model_file import SafetensorsWriter
+from fedcore.aggregation.tensors.model_file import SafetensorsWriter, read_exactly
 from fedcore.aggregation.tensors.safetensors_header import Layout, header_size
 from fedcore.aggregation.tensors.update import is_trained
 
@@ -40,7 +42,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from fedcore.aggregation.tensors.dtypes import Dtype, Raw
-    from fedcore.aggregation.tensors.model_file import BaseVersion, CheckedLayout, Write
+    from fedcore.aggregation.tensors.model_file import BaseVersion, CheckedLayout, ReadAt, Write
     from fedcore.aggregation.tensors.update import Update
 
 SCALED_VALUES = 1024
@@ -81,7 +83,12 @@ class _Piece:
         """Return the number of bytes that are sent."""
         if not self.packed:
             return self.count * self.dtype.size
-        return ceil_div(self.count, SCALED_VALUES) * _FLOAT32_BYTES + self.count
+        return _scale_bytes(self.count) + self.count
+
+
+def _scale_bytes(values: int) -> int:
+    """Return the size of the scales of this many packed values."""
+    return ceil_div(values, SCALED_VALUES) * _FLOAT32_BYTES
 
 
 def _pieces(layout: Layout) -> Iterator[_Piece]:
@@ -207,6 +214,10 @@ class Quantization(Codec):
         """Return a decoder for one update of this global model."""
         return Unpacker(base)
 
+    def reader(self, base: BaseVersion, read_body: ReadAt) -> ReadAt:
+        """Return a reader of the file that a packed update of this global model stands for."""
+        return _UnpackedFile(base, read_body).read_at
+
 
 class Unpacker:
     """Rebuilds an update's complete file from a body that arrives in chunks of any size.
@@ -248,6 +259,77 @@ class Unpacker:
                     new = _apply_delta(old, part, piece)
                 part = new.view(np.uint8).data
             yield part
+
+
+class _UnpackedFile:
+    """The file that `Unpacker` makes of a complete body. Only what is read is unpacked.
+
+    Several threads may read it at once.
+    """
+
+    def __init__(self, base: BaseVersion, read_body: ReadAt) -> None:
+        self._base = base
+        self._read_body = read_body
+        layout = base.layout
+        self._file_offsets = [layout.header_bytes + tensor.offset for tensor in layout.tensors]
+        """Where each tensor begins in the file."""
+        self._tensors = [
+            _Piece(index, 0, tensor.values, dtype_of(tensor), is_trained(layout, tensor))
+            for index, tensor in enumerate(layout.tensors)
+        ]
+        self._body_offsets = [0, *accumulate(tensor.size() for tensor in self._tensors)]
+        """Where each tensor begins in the body."""
+
+    def read_at(self, offset: int, buffer: memoryview) -> int:
+        """Read like a `ReadAt`, but not beyond the end of the header, a tensor or a piece."""
+        layout = self._base.layout
+        if offset >= layout.file_bytes or not buffer.nbytes:
+            return 0
+        # The upload has no header, so the file has that of the global model.
+        if offset < layout.header_bytes:
+            return self._base.readinto_at(offset, buffer[: layout.header_bytes - offset])
+
+        index = bisect_right(self._file_offsets, offset) - 1
+        tensor = self._tensors[index]
+        first_byte = offset - self._file_offsets[index]
+        buffer = buffer[: layout.tensors[index].nbytes - first_byte]
+        if not tensor.packed:
+            return self._read_body(self._body_offsets[index] + first_byte, buffer)
+
+        # Unpack the values that have the wanted bytes, from the beginning of their block.
+        value_bytes = tensor.dtype.size
+        first_value = first_byte // value_bytes
+        start = first_value - first_value % SCALED_VALUES
+        stop = ceil_div(first_byte + buffer.nbytes, value_bytes)
+        unpacked = self._unpack(tensor, start, stop).view(np.uint8).data
+        wanted = unpacked[first_byte - start * value_bytes :][: buffer.nbytes]
+        buffer[: wanted.nbytes] = wanted
+        return wanted.nbytes
+
+    def _unpack(self, tensor: _Piece, start: int, stop: int) -> Raw:
+        """Return the bits of a packed tensor's values, of shape (n,).
+
+        They begin at ``start``, the first of a block, and end at ``stop`` or with their piece.
+        """
+        # 1. Find the piece that was sent with these values. It has all its scales, then its steps.
+        earlier_values = start % _PIECE_VALUES
+        piece_start = start - earlier_values
+        piece_count = min(_PIECE_VALUES, tensor.count - piece_start)
+        earlier_pieces = replace(tensor, count=piece_start)
+        scales_offset = self._body_offsets[tensor.index] + earlier_pieces.size()
+        steps_offset = scales_offset + _scale_bytes(piece_count)
+
+        # 2. Read the scales and the steps of these values, as if only they had been sent.
+        part = replace(tensor, start=start, count=min(stop - start, piece_count - earlier_values))
+        sent = memoryview(bytearray(part.size()))
+        scales = sent[: _scale_bytes(part.count)]
+        steps = sent[scales.nbytes :]
+        read_exactly(self._read_body, scales_offset + _scale_bytes(earlier_values), scales)
+        read_exactly(self._read_body, steps_offset + earlier_values, steps)
+
+        # 3. Add the delta to the global model.
+        with np.errstate(all="ignore"):  # the model may have an infinity or NaN as a constant
+            return _apply_delta(part.read(self._base), sent, part)
 
 
 class StepRounder:

@@ -136,7 +136,8 @@ def estimate_disk(scheme: Scheme, layout: Layout) -> DiskNeeds:
     versions = _count_checkpoints(spec)
     checkpoint_bytes = versions * layout.file_bytes + min(versions, spec.rounds) * extras
 
-    # 2. Uploads: those that are being added, and those that arrive meanwhile.
+    # 2. Uploads: those that are being added, and those that arrive meanwhile. Compression does
+    #    not count, because any worker may send plain weights instead.
     upload_bytes = scheme.upload_bytes(layout)
     uploads = workers  # an algorithm that needs each update keeps them all
     if not spec.aggregation.rule.needs_each_update:

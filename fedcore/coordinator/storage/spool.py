@@ -2,6 +2,8 @@
 
 Memory and files are reused, because creating and deleting one per upload costs as much as the rest
 of the round. Uploads are never synced to disk: after a crash the round collects its updates again.
+
+A compressed update is decoded to be checked, but stored as it came, unless it is to be clipped.
 """
 
 from __future__ import annotations
@@ -39,6 +41,13 @@ class SpoolFile:
     position: int = 0
     """Length of the body so far. The file may be longer, because it is not truncated for the next
     body."""
+    reserved_bytes: int = 0
+    """Length of the file once its body is complete: that of its longest body so far."""
+
+    def truncate(self) -> None:
+        """Free the file's disk space."""
+        os.ftruncate(self.descriptor, 0)
+        self.reserved_bytes = 0
 
     @property
     def memory(self) -> None:
@@ -134,6 +143,8 @@ class IncomingUpload:
         Bytes that arrived before the current request.
     problem : Rejected, OSError or None
         Why the upload was refused, if it was.
+    stays_compressed : bool
+        Whether ``file`` gets a compressed body instead of the weights.
     """
 
     def __init__(
@@ -159,6 +170,7 @@ class IncomingUpload:
         self.offset = 0
         self._hash = None if identity is None else xxhash.xxh3_128()
         self.problem: Rejected | OSError | None = None
+        self.stays_compressed = reply_format.stays_compressed
         self._decoder = reply_format.decoder()
         self._validator = reply_format.validator(size_bytes)
 
@@ -179,16 +191,20 @@ class IncomingUpload:
         self.received += piece.nbytes
         if self._hash is not None:
             self._hash.update(piece)
-        if self._decoder is None:
-            self._check_and_store(piece)
-            return
-        for decoded in self._decoder.feed(piece):
-            self._check_and_store(decoded)
+        decoded_parts = [piece] if self._decoder is None else self._decoder.feed(piece)
+        for decoded in decoded_parts:
+            self._check(decoded)
+            if not self.stays_compressed:
+                self._store(decoded)
+        if self.stays_compressed:
+            self._store(piece)
 
-    def _check_and_store(self, piece: memoryview) -> None:
-        self.problem = self._validator.feed(piece)
+    def _check(self, decoded: memoryview) -> None:
+        self.problem = self._validator.feed(decoded)
         if self.problem is not None:
             raise BodyRefusedError
+
+    def _store(self, piece: memoryview) -> None:
         try:
             self.file.write(piece)
         except OSError as error:
@@ -219,6 +235,8 @@ class Upload:
     checked: CheckedLayout
     size_bytes: int
     received_at: float
+    is_compressed: bool = False
+    """Whether ``file`` has a compressed body. ``checked`` describes what that is decoded to."""
 
 
 class Spool:
@@ -239,8 +257,8 @@ class Spool:
         for leftover in folder.iterdir():
             leftover.unlink()
         self.folder = folder
+        self._files: list[SpoolFile] = []
         self._free: list[SpoolFile] = []
-        self._file_count = 0
         self._free_memory: dict[int, list[SpoolMemory]] = {}
         """Free buffers, by capacity. A job's updates come in only two or three sizes at most."""
         self._memory_left = memory_bytes
@@ -253,25 +271,32 @@ class Spool:
         OSError
             The disk is full, or too many files are open.
         """
-        return self._take_memory(size_bytes) or self._take_file()
+        if self._fits_in_memory(size_bytes):
+            return self._take_memory(size_bytes)
+        return self._take_file(size_bytes)
 
-    def count_files_with(self, size_bytes: int) -> int | None:
-        """Return how many files there would be if a body of this size needs a new one, or None."""
-        free_memory = sum(capacity * len(free) for capacity, free in self._free_memory.items())
-        fits_in_memory = size_bytes <= self._memory_left + free_memory
-        if fits_in_memory or self._free:
-            return None
-        return self._file_count + 1
+    def count_growth_bytes(self, size_bytes: int) -> int:
+        """Return by how much the files would grow if a body of this size were stored now."""
+        if self._fits_in_memory(size_bytes):
+            return 0
+        if not self._free:
+            return size_bytes
+        return max(size_bytes - self._closest_free_file(size_bytes).reserved_bytes, 0)
+
+    def count_reserved_bytes(self) -> int:
+        """Return the size of all files, in use or not, once their bodies are complete."""
+        return sum(file.reserved_bytes for file in self._files)
 
     def count_disk_bytes(self) -> int:
-        """Return the size of all files, whether or not they are in use."""
-        return sum(self._path(number).stat().st_size for number in range(self._file_count))
+        """Return the present size of all files, in use or not."""
+        return sum(os.fstat(file.descriptor).st_size for file in self._files)
 
-    def _path(self, number: int) -> Path:
-        return self.folder / f"{number:06d}.part"
+    def _fits_in_memory(self, size_bytes: int) -> bool:
+        free_bytes = sum(capacity * len(free) for capacity, free in self._free_memory.items())
+        return size_bytes <= self._memory_left + free_bytes
 
-    def _take_memory(self, size_bytes: int) -> SpoolMemory | None:
-        """Return a buffer for a body of this size, or None if the budget does not allow one."""
+    def _take_memory(self, size_bytes: int) -> SpoolMemory:
+        """Return a buffer for a body that fits in memory."""
         # Reuse the smallest free buffer that is large enough, and write it from its start.
         capacities = [capacity for capacity in self._free_memory if capacity >= size_bytes]
         if capacities:
@@ -279,12 +304,10 @@ class Spool:
             memory.position = 0
             return memory
         # All free buffers are too small: release them to make room for a new one.
-        while size_bytes > self._memory_left and self._free_memory:
+        while size_bytes > self._memory_left:
             capacity = next(iter(self._free_memory))
             self._pop_memory(capacity)
             self._memory_left += capacity
-        if size_bytes > self._memory_left:
-            return None
         self._memory_left -= size_bytes
         return SpoolMemory(size_bytes)
 
@@ -294,15 +317,27 @@ class Spool:
             del self._free_memory[capacity]
         return memory
 
-    def _take_file(self) -> SpoolFile:
+    def _take_file(self, size_bytes: int) -> SpoolFile:
         if self._free:
-            file = self._free.pop()
-            file.position = 0
-            return file
-        path = self._path(self._file_count)
+            file = self._closest_free_file(size_bytes)
+            self._free.remove(file)
+        else:
+            file = self._create_file()
+        file.position = 0
+        file.reserved_bytes = max(file.reserved_bytes, size_bytes)
+        return file
+
+    def _closest_free_file(self, size_bytes: int) -> SpoolFile:
+        """Return the free file to reuse, so that a long body does not make a short file grow."""
+        # Among equals, the one that was freed last is most likely still in the page cache.
+        return min(reversed(self._free), key=lambda file: abs(file.reserved_bytes - size_bytes))
+
+    def _create_file(self) -> SpoolFile:
+        path = self.folder / f"{len(self._files):06d}.part"
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-        self._file_count += 1
-        return SpoolFile(descriptor)
+        file = SpoolFile(descriptor)
+        self._files.append(file)
+        return file
 
     def give_back(self, file: Spooled, *, discard_bytes: bool = False) -> None:
         """Return a body's storage to the pool.
@@ -313,14 +348,14 @@ class Spool:
             self._free_memory.setdefault(file.capacity, []).append(file)
             return
         if discard_bytes:
-            os.ftruncate(file.descriptor, 0)
+            file.truncate()
         self._free.append(file)
 
     def make_room(self) -> None:
         """Free the disk space of unused files, for the last events and the summary."""
         for file in self._free:
             with suppress(OSError):
-                os.ftruncate(file.descriptor, 0)
+                file.truncate()
 
     def close(self) -> None:
         """Close and delete all files."""

@@ -13,7 +13,7 @@ from fedcore.aggregation.codecs.quantization import (
     saved_bytes,
 )
 from fedcore.aggregation.tensors.errors import InvalidHeaderError
-from fedcore.aggregation.tensors.model_file import BaseVersion
+from fedcore.aggregation.tensors.model_file import BaseVersion, read_exactly
 from fedcore.aggregation.tensors.update import ModelBytes, Update
 
 
@@ -59,6 +59,42 @@ def test_the_coordinator_gets_the_weights_but_for_a_rounded_difference(files):
     assert np.abs(error).max() < 5e-6, "a hundredth of the largest step"
     rest = layout.header_bytes + 4 * 200_000
     assert got[: layout.header_bytes] + got[rest:] == update[: layout.header_bytes] + update[rest:]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_any_range_of_a_packed_update_has_the_bytes_that_were_checked(files, seed):
+    generator = np.random.default_rng(seed)
+    shapes = [
+        (140_001, "f4"),
+        (0, "f4"),
+        (3, "i8"),
+        (65_536, "f2"),
+        (1025, "f8"),
+        (1, "f4"),
+        (70_000, "u1"),
+    ]
+    generator.shuffle(shapes)
+
+    def draw():
+        return {
+            f"{size}": generator.uniform(0, 9, size).astype(dtype) for size, dtype in shapes
+        } | {"empty": np.zeros(0, np.float32)}
+
+    base = files.pack(draw())
+    stored = files.base_of(base)
+    body = pack(stored.layout, memoryview(base), memoryview(files.pack(draw())))
+    checked = unpack(files, base, body)
+    read_at = Quantization().reader(stored, files.read_at(body))
+
+    starts = generator.integers(len(checked), size=60)
+    lengths = 2 ** generator.uniform(0, 19, 60)
+    for start, length in [(0, len(checked)), *zip(starts, lengths, strict=True)]:
+        expected = checked[start : start + int(length)]
+        buffer = bytearray(len(expected))
+        read_exactly(read_at, int(start), memoryview(buffer))
+        is_same = buffer == expected
+        assert is_same, (start, length)
+    assert read_at(len(checked), memoryview(bytearray(1))) == 0
 
 
 @pytest.mark.slow

@@ -2,11 +2,13 @@ from __future__ import annotations
 
 import errno
 import os
+import random
 
 import pytest
 
 from fedcore.aggregation.codecs.codec import PLAIN
 from fedcore.aggregation.codecs.quantization import Quantization
+from fedcore.aggregation.tensors.update import ModelBytes, Update
 from fedcore.aggregation.tensors.validation import Rejected
 from fedcore.coordinator.errors import BodyRefusedError
 from fedcore.coordinator.reply_plan import ReplyFormat
@@ -162,6 +164,36 @@ def test_no_descriptor_left_is_an_error_and_the_pool_goes_on(spool, monkeypatch)
     spool.take(FILE_BYTES).write(memoryview(b"x"))
 
 
+@pytest.mark.parametrize("seed", range(5))
+def test_the_files_grow_as_predicted_with_bodies_of_any_size(tmp_path, seed):
+    generator = random.Random(seed)
+    spool = Spool(tmp_path / "spool", memory_bytes=25)
+    in_use = []
+    for _ in range(60):
+        size_bytes = generator.choice([5, 10, 20, 40])
+        predicted_bytes = spool.count_disk_bytes() + spool.count_growth_bytes(size_bytes)
+        body = spool.take(size_bytes)
+        assert spool.count_reserved_bytes() == predicted_bytes
+        body.write(memoryview(bytes(size_bytes)))
+        assert sum(path.stat().st_size for path in spool.folder.iterdir()) == predicted_bytes
+
+        in_use.append(body)
+        generator.shuffle(in_use)
+        while in_use and generator.random() < 0.5:
+            spool.give_back(in_use.pop(), discard_bytes=generator.random() < 0.2)
+    for body in in_use:
+        spool.give_back(body)
+    spool.close()
+
+
+def test_compressed_and_plain_bodies_reuse_the_files_of_their_own_size(spool):
+    sizes = [FILE_BYTES, 4 * FILE_BYTES]
+    for _ in range(3):
+        for file in [spool.take(size_bytes) for size_bytes in sizes]:
+            spool.give_back(file)
+    assert spool.count_reserved_bytes() == sum(sizes)
+
+
 # -- a body on its way in --------------------------------------------------------------------------
 
 
@@ -188,6 +220,25 @@ def test_only_a_short_uncompressed_body_is_small(spool, bodies, codec, size_byte
     reply_format = ReplyFormat(bodies.base(bodies.weights()), size_bytes, "", codec)
     incoming = IncomingUpload("s", 1, spool.take(size_bytes), reply_format, size_bytes)
     assert incoming.is_small is is_small
+
+
+@pytest.mark.parametrize("is_clipped", [False, True])
+def test_a_compressed_body_is_stored_as_it_came_unless_it_is_to_be_clipped(
+    spool, bodies, is_clipped
+):
+    old = bodies.weights(0.0)
+    new = bodies.weights(127.0)  # it is not rounded
+    base = bodies.base(old)
+    weights = [ModelBytes(base.layout, memoryview(file)) for file in (new, old)]
+    sent = Quantization().encode(Update(*weights, 1))
+    reply_format = ReplyFormat(base, len(sent), "", Quantization(), is_clipped=is_clipped)
+    file = spool.take(reply_format.stored_bytes(len(sent)))
+    incoming = IncomingUpload("s", 1, file, reply_format, len(sent))
+    for start in range(0, len(sent), 77):
+        incoming.write(sent[start : start + 77])
+    assert incoming.finish().norm == pytest.approx(127 * 1000**0.5)
+    assert file.memory == (new if is_clipped else sent)
+    assert file.capacity == file.position
 
 
 def test_refused_body_is_spooled_no_further(spool, bodies):
