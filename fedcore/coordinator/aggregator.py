@@ -159,10 +159,12 @@ class Aggregator:
         """Whether updates are being added, after which their uploads are released."""
         return self._adding is not None and not self._adding.done()
 
-    async def adopt(self, source: Upload | None, state: Mapping[str, Any]) -> CheckpointResult:
+    async def adopt(
+        self, source: Upload | None, state: Mapping[str, Any], sync: Callable[[], None]
+    ) -> CheckpointResult:
         """Store an upload as the initial global model, and start the first round from it.
 
-        ``source`` may be None only in a job with a strategy.
+        ``source`` may be None only in a job with a strategy. See `finish` for the others.
 
         Raises
         ------
@@ -172,15 +174,17 @@ class Aggregator:
         file = None
         if source is not None:
             file = StoredFile(source.checked, source.file.readinto_at)
-        result = await self._store_in_thread(lambda: self._store_initial(file, state))
+        result = await self._store_in_thread(lambda: self._store_initial(file, state, sync))
         if source is not None:
             self._release(source)
         self.begin(result.stored)
         return result
 
-    def _store_initial(self, file: StoredFile | None, state: Mapping[str, Any]) -> StoredVersion:
+    def _store_initial(
+        self, file: StoredFile | None, state: Mapping[str, Any], sync: Callable[[], None]
+    ) -> StoredVersion:
         assert file is not None
-        return self._versions.adopt(file, file.checked.layout.file_bytes, state)
+        return self._versions.adopt(file, file.checked.layout.file_bytes, state, [sync])
 
     async def _store_in_thread(self, store: Callable[[], StoredVersion]) -> CheckpointResult:
         """Run and time a function that writes a checkpoint without aggregating updates."""

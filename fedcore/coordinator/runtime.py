@@ -350,7 +350,7 @@ class Runtime:
         self._check_room(upload)
         source = self._start_file or upload
         if source is None:  # a strategy creates the model
-            return await self.aggregator.adopt(None, state)
+            return await self.aggregator.adopt(None, state, self.event_log.sync)
 
         layout = source.checked.layout
         # With a start file, a worker's upload contributes only the roles and the order of tensors.
@@ -358,7 +358,8 @@ class Runtime:
             layout = merge_layouts(layout, upload.checked.layout)
             self._release_upload(upload)
         layout = layout.with_totals(state.get(TOTALS, ""))
-        return await self.aggregator.adopt(await self._with_layout(source, layout), state)
+        model = await self._with_layout(source, layout)
+        return await self.aggregator.adopt(model, state, self.event_log.sync)
 
     def measure_room(self) -> Room:
         """Return the free space of the run directory."""

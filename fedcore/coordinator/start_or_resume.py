@@ -271,6 +271,7 @@ class RunOpener:
         if resumed is not None and not event_log.begins_with(*resumed.state["events"]):
             event_log.append(EventsDamaged())
         _log_damage(event_log, recovery, versions)
+        event_log.sync()
         self._storage.commit_start()
 
         runtime = self._make_runtime(

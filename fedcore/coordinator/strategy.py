@@ -228,9 +228,11 @@ class StrategyAggregator(Aggregator):
         self.begin(result.stored)
         return result
 
-    def _store_initial(self, file: StoredFile | None, state: Mapping[str, Any]) -> StoredVersion:
+    def _store_initial(
+        self, file: StoredFile | None, state: Mapping[str, Any], sync: Callable[[], None]
+    ) -> StoredVersion:
         files = [] if file is None else [_read_into_memory(file)]
-        return self._step(0, state, files, sync=[])
+        return self._step(0, state, files, [sync])
 
     def _reduce_and_commit(
         self,

@@ -249,7 +249,7 @@ def test_first_weights_become_version_0(start, upload, bodies):
     collector, released = start()
     data = bodies.weights(0.25)
     sent = upload(data)
-    written = asyncio.run(collector.adopt(sent, {"version": 0}))
+    written = asyncio.run(collector.adopt(sent, {"version": 0}, lambda: None))
     assert written.stored.path.read_bytes() == data
     assert written.stored.version == 0
     assert collector.plan.base.layout == bodies.checked(data).layout

@@ -392,6 +392,8 @@ class WorkerProcess:
         status, reply = self._await(
             partial(self._send, if_lost=partial(put, stop=part.start + len(part) // 3)), put
         )
+        if status == 503:
+            raise TransientError(reply.reason, answered=True)
         if status not in {201, 204, 409, 413, 422}:
             raise HttpStatusError(status, reply.reason)
         return reply

@@ -373,8 +373,14 @@ class CheckpointStore:
         are_weights_pending = self._part_path(version, ".safetensors").exists()
         return has_old_state and is_state_pending and not are_weights_pending
 
-    def adopt(self, source: StoredFile, size_bytes: int, state: Mapping[str, Any]) -> StoredVersion:
-        """Copy a checked file as version 0, byte for byte."""
+    def adopt(
+        self,
+        source: StoredFile,
+        size_bytes: int,
+        state: Mapping[str, Any],
+        sync_also: Sequence[Callable[[], None]] = (),
+    ) -> StoredVersion:
+        """Copy a checked file as version 0, byte for byte, and `commit` it."""
 
         def copy(write: Write, _write_optimizer: Write) -> CheckedLayout:
             buffer = memoryview(bytearray(PIECE_BYTES))
@@ -387,7 +393,7 @@ class CheckpointStore:
                 offset += count
             return source.checked
 
-        return self.commit(0, copy, state)
+        return self.commit(0, copy, state, sync_also)
 
     def _load(self, number: int) -> StoredVersion | Damage:
         """Return a version, or which of its files is damaged and how."""
