@@ -70,8 +70,6 @@ class CheckpointResult:
     checkpoint_s: float
     fsync_s: float
     """The part of these times that was spent waiting for the disk."""
-    sha256: str = ""
-    """SHA-256 of the model file. It is computed only with secure aggregation."""
     precision_lost: PrecisionLost | None = None
 
 
@@ -191,18 +189,16 @@ class Aggregator:
         began = time.monotonic()
         disk_wait_before = self._versions.waited_s
 
-        def store_and_hash() -> CheckpointResult:
+        def store_and_time() -> CheckpointResult:
             stored = store()
-            sha256 = self._scheme.hash_model(stored.path)
             return CheckpointResult(
                 stored,
                 aggregation_s=0.0,
                 checkpoint_s=time.monotonic() - began,
                 fsync_s=self._versions.waited_s - disk_wait_before,
-                sha256=sha256,
             )
 
-        return await asyncio.get_running_loop().run_in_executor(self._thread, store_and_hash)
+        return await asyncio.get_running_loop().run_in_executor(self._thread, store_and_time)
 
     # -- adding updates ----------------------------------------------------------------------------
 
@@ -383,7 +379,6 @@ class Aggregator:
             aggregation_s=aggregated_at - began,
             checkpoint_s=time.monotonic() - aggregated_at,
             fsync_s=self._versions.waited_s - disk_wait_before,
-            sha256=self._scheme.hash_model(stored.path),
             precision_lost=self._scheme.find_lost_precision(version),
         )
 

@@ -482,7 +482,7 @@ class Runtime:
                 result.aggregation_s,
                 result.checkpoint_s,
                 result.fsync_s,
-                result.sha256,
+                stored.sha256,
                 stored.state,
             )
         )

@@ -197,9 +197,11 @@ class RunOpener:
     def open(self, trackers: Trackers) -> OpenedRun:
         """Open the run for training, from its newest checkpoint if it has one."""
         spec = self._job.spec
+        scheme = choose_scheme(spec)
 
         # Read the checkpoint or the start file first: if that fails, nothing has changed yet.
-        versions = self._storage.checkpoints(spec.coordinator.checkpoint.keep)
+        keep = spec.coordinator.checkpoint.keep
+        versions = self._storage.checkpoints(keep, with_sha256=scheme.needs_sha256)
         resumed = versions.newest()
         _require_same_run(self._run_dir, resumed)
         initial = self._open_start_file() if resumed is None else None
@@ -207,13 +209,14 @@ class RunOpener:
         reopen_run(self._run_dir, self._continuations)  # removes an earlier end from the log
         event_log = EventLog(self._run_dir, self._options.events_fd)
         try:
-            return self._restore(event_log, versions, resumed, initial, trackers)
+            return self._restore(scheme, event_log, versions, resumed, initial, trackers)
         except (StartupError, UnwritableError):
             event_log.close()
             raise
 
     def _restore(
         self,
+        scheme: Scheme,
         event_log: EventLog,
         versions: CheckpointStore,
         resumed: StoredVersion | None,
@@ -231,7 +234,6 @@ class RunOpener:
 
         # 2. Compare the log with the stored files, to see what can still be used.
         now = asyncio.get_running_loop().time()
-        scheme = choose_scheme(spec)
         sums = scheme.open_held_sums(self._storage)
         recovery = recover(past, versions.damage, resumed, sums, self._input.code)
         if recovery.starts_over:
@@ -239,7 +241,7 @@ class RunOpener:
             initial = self._open_start_file()
 
         # 3. Restore the engine.
-        saved = None if resumed is None else _read_saved_state(resumed, scheme)
+        saved = None if resumed is None else _read_saved_state(resumed)
         version = 0 if resumed is None else resumed.version
         earlier = self._find_lineage(past, initial)
         scheme.open_ledger(self._run_dir / LEDGER, self._job.name, run_id, version, earlier)
@@ -409,9 +411,9 @@ def _require_same_run(run_dir: Path, checkpoint: StoredVersion | None) -> None:
         )
 
 
-def _read_saved_state(checkpoint: StoredVersion, scheme: Scheme) -> EngineState:
+def _read_saved_state(checkpoint: StoredVersion) -> EngineState:
     saved = EngineState.model_validate(checkpoint.state)
-    return saved.model_copy(update={"sha256": scheme.hash_model(checkpoint.path)})
+    return saved.model_copy(update={"sha256": checkpoint.sha256})
 
 
 def _find_run_id(past: RunState, resumed: StoredVersion | None) -> str:

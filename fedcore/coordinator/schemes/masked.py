@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.text import first_names
 from fedcore.aggregation.tensors.dtypes import DtypeKind, dtype_of
 from fedcore.coordinator.errors import StrategyFailedError
@@ -18,7 +17,6 @@ from fedcore.protocol.events import PrecisionLost
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-    from pathlib import Path
 
     from fedcore.aggregation.exact_mean import Workspace
     from fedcore.aggregation.tensors.model_file import BaseVersion, UpdateFile
@@ -41,6 +39,7 @@ class MaskedScheme(Scheme):
     """Adds up masked updates, and removes the masks from their sum with the workers' help."""
 
     traits = SchemeTraits(offers_keys_first=True, sums_metrics=True, has_fixed_sample=True)
+    needs_sha256 = True
 
     _held_sums: HeldSums
     """Set by `open_held_sums`."""
@@ -95,10 +94,6 @@ class MaskedScheme(Scheme):
             f"secure aggregation would round the sum of {names} from {request.call.method}(); "
             f"start a new run with a transport.exactBytes of at least {needed_bytes}"
         )
-
-    def hash_model(self, path: Path) -> str:
-        """Return the SHA-256 of a global model. The fast checksum of its ID could be forged."""
-        return hash_file(path)
 
     def hold_sum(self, last: Sequence[UpdateFile], state: Mapping[str, Any]) -> None:
         """Store the masked sum of the updates so far and the last ones, with the engine's state."""

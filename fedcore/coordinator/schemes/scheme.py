@@ -53,6 +53,9 @@ class Scheme(ABC):
     traits = SchemeTraits()
     has_exact_sums = False
     """Whether its sums grow with the range of an update's values, which then has to be limited."""
+    needs_sha256 = False
+    """Whether workers compare the SHA-256 of each global model, because the fast checksum of its ID
+    could be forged."""
 
     def __init__(self, spec: Spec) -> None:
         self.spec = spec
@@ -122,10 +125,6 @@ class Scheme(ABC):
 
     def check_request(self, request: RequestFile) -> None:  # noqa: B027 - optional
         """Raise `StrategyFailedError` if the replies to a request cannot be added up faithfully."""
-
-    def hash_model(self, path: Path) -> str:
-        """Return the SHA-256 of a global model if the workers compare it, and otherwise ""."""
-        return ""
 
     def find_lost_precision(self, round_number: int) -> PrecisionLost | None:
         """Return an event if the mean that has just been taken is imprecise."""

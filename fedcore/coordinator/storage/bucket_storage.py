@@ -90,10 +90,11 @@ class BucketStorage(RunStorage):
         """Return the message with the bucket's URL."""
         return error.describe(self._working_copy.bucket.url, "prefix")
 
-    def checkpoints(self, keep: int) -> CheckpointStore:
+    def checkpoints(self, keep: int, *, with_sha256: bool = False) -> CheckpointStore:
         """Return a store that commits each global model."""
+        folder = self._run_dir / VERSIONS
         return _CommittedCheckpoints(
-            self._run_dir / VERSIONS, keep, self._working_copy, self._commit_guard
+            folder, keep, self._working_copy, self._commit_guard, with_sha256=with_sha256
         )
 
     def held_sums(self) -> HeldSums:
@@ -229,8 +230,10 @@ class _CommittedCheckpoints(CheckpointStore):
         keep: int,
         copy: WorkingCopy,
         commit_guard: Callable[[], AbstractContextManager[None]],
+        *,
+        with_sha256: bool,
     ) -> None:
-        super().__init__(folder, keep)
+        super().__init__(folder, keep, with_sha256=with_sha256)
         self._working_copy = copy
         self._commit_guard = commit_guard
 

@@ -19,6 +19,7 @@ A version that the state lists as ``retained``, such as the best one, gets a har
 
 from __future__ import annotations
 
+import hashlib
 import os
 import time
 import weakref
@@ -31,6 +32,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 import xxhash
 
 from fedcore._util.files.checksums import checksum_file, dump_checked
+from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.files.sync import link_or_copy, sync_data, sync_directory, sync_file
 from fedcore.aggregation.tensors.errors import InvalidHeaderError
 from fedcore.aggregation.tensors.model_file import CheckedLayout
@@ -79,6 +81,8 @@ class StoredVersion:
     """Content of the JSON file."""
     optimizer: CheckedLayout | None = None
     """Tensors of the algorithm's state; None if it has none."""
+    sha256: str = ""
+    """SHA-256 of the file, if its store computes that."""
 
     @property
     def algorithm_state_path(self) -> Path:
@@ -104,12 +108,15 @@ class CheckpointStore:
         The directory; it is created if necessary.
     keep : int
         Number of versions to keep.
+    with_sha256 : bool
+        Also compute the SHA-256 of each model.
     """
 
-    def __init__(self, folder: Path, keep: int) -> None:
+    def __init__(self, folder: Path, keep: int, *, with_sha256: bool = False) -> None:
         """Create the folder. Existing checkpoints are read only by `newest`."""
         self._folder = folder
         self._keep = keep
+        self._with_sha256 = with_sha256
         self._sync_threads = ThreadPoolExecutor(3, thread_name_prefix="sync")
         self._retained: set[int] = set()
         """The versions that the newest checkpoint retains."""
@@ -319,12 +326,20 @@ class CheckpointStore:
         # a commit whose renames were interrupted. The optimizer's file is created only if the
         # algorithm writes to it.
         model.create()
+        sha256 = hashlib.sha256()
+
+        # A large model has left the page cache by its end, so hash it on the way.
+        def write_model(piece: memoryview) -> None:
+            model.write(piece)
+            if self._with_sha256:
+                sha256.update(piece)
+
         with (
             closing(model),
             closing(optimizer),
             self._part_path(version, ".json").open("wb", buffering=0) as state_file,
         ):
-            model_layout = write_body(model.write, optimizer.write)
+            model_layout = write_body(write_model, optimizer.write)
             model.wait_for_syncs()
             optimizer.wait_for_syncs()
 
@@ -350,9 +365,15 @@ class CheckpointStore:
 
             file_syncs = [partial(sync_file, descriptor) for descriptor in descriptors]
             self._sync(*file_syncs, *sync_also)
-        path = self.path(version)
         return StoredVersion(
-            version, path, checksum, model.size_bytes, model_layout, full_state, optimizer_layout
+            version,
+            self.path(version),
+            checksum,
+            model.size_bytes,
+            model_layout,
+            full_state,
+            optimizer_layout,
+            sha256=sha256.hexdigest() if self._with_sha256 else "",
         )
 
     def _part_path(self, version: int, suffix: str) -> Path:
@@ -416,7 +437,10 @@ class CheckpointStore:
             return Damage(number, f"{error.filename} is missing")
         except ValueError as error:
             return Damage(number, str(error))
-        return StoredVersion(number, path, checksum, size_bytes, checked, state, optimizer_layout)
+        sha256 = hash_file(path) if self._with_sha256 else ""
+        return StoredVersion(
+            number, path, checksum, size_bytes, checked, state, optimizer_layout, sha256
+        )
 
     def _remove_unfinished(self, version: int) -> None:
         """Delete a partly written version, to leave room for the last events and the summary."""

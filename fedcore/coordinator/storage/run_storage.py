@@ -42,9 +42,9 @@ class RunStorage:
         """Return an error's message, with the location under which the user knows the run."""
         return str(error)
 
-    def checkpoints(self, keep: int) -> CheckpointStore:
+    def checkpoints(self, keep: int, *, with_sha256: bool = False) -> CheckpointStore:
         """Return the store for global models, of which the last ``keep`` are kept."""
-        return CheckpointStore(self._run_dir / VERSIONS, keep)
+        return CheckpointStore(self._run_dir / VERSIONS, keep, with_sha256=with_sha256)
 
     def held_sums(self) -> HeldSums:
         """Return the store for masked sums."""
