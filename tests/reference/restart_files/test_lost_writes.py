@@ -1,4 +1,4 @@
-"""The coordinator's machine loses power during a round, and with it the writes that were not synced.
+"""The coordinator's machine loses power during a round, and with it its unsynced writes.
 
 Uploads also break off, arrive damaged or come late. The job must still compute the same bytes.
 """
@@ -15,7 +15,7 @@ import pytest
 from fedcore.coordinator.storage.spool import IncomingUpload, Spool
 from fedcore.engine.state import Stage
 from support.tiers import slow_except
-from tests.reference import harness
+from tests.reference import harness, task
 from tests.reference.compare import assert_same_tensors, check
 from tests.reference.jobs import Faults, Scenario, expand
 from tests.reference.restart_files.volatile_disk import VolatileDisk
@@ -41,6 +41,8 @@ class Outages:
     def __init__(self, seed, cuts=(), damaged_uploads=()):
         self.rounds = []
         """The round of each moment so far."""
+        self.with_stored_sum = []
+        """The moments at which a masked sum was waiting to be opened."""
         self.uploads = 0
         self._generator = random.Random(seed)
         self._cuts = cuts
@@ -84,7 +86,8 @@ class Outages:
             return check(scenario)
 
     def _sync(self, descriptor):
-        if self._disk.holds(descriptor):
+        is_worker = task.process.get() is not None
+        if not is_worker and self._disk.holds(descriptor):
             self._pass_moment()
             self._disk.sync(descriptor)
 
@@ -99,6 +102,8 @@ class Outages:
             # The coordinator ends before time passes. What it writes until then is discarded.
             self._survivors = self._disk.draw_survivors()
             self._server.crash.set()
+        if engine.stage is Stage.SUMMING and engine.state.exchange.sum.held:
+            self.with_stored_sum.append(len(self.rounds))
         self.rounds.append(engine.current_round)
 
     def _damage(self, incoming, piece):
@@ -170,8 +175,28 @@ def test_a_masked_round_survives_a_power_cut_at_each_of_its_moments(seed):
     calm = Outages(seed)
     undisturbed = calm.check(scenario)
     moments = [moment for moment, number in enumerate(calm.rounds) if number == 2]
-    assert moments
+    assert set(moments) & set(calm.with_stored_sum)
     for moment in moments:
         record = Outages(moment, cuts=[moment]).check(scenario)
         assert record.coordinator_restarts == 1
         assert_same_tensors(record.model, undisturbed.model, f"the model after cut {moment}")
+
+
+@pytest.mark.long
+def test_the_stored_sums_of_two_groups_with_dropouts_survive_a_power_cut():
+    options = {"workers.replicas": 33, "rounds": 1, "quorum.percent": 75, "quorum.graceSeconds": 5}
+    scenario = make_scenario(1, _MASKED | options)
+    scenario.spec["task.parameters"]["traits"] = "buffers dtypes large"
+    # Without any fault of its own, the reference model expects all updates to count.
+    scenario.faults.lost_replies.add(50)
+    # After the initial weights and 30 updates, no upload arrives intact.
+    damaged_uploads = range(31, 10_000)
+    calm = Outages(0, damaged_uploads=damaged_uploads)
+    undisturbed = calm.check(scenario)
+    assert [len(members) for members in undisturbed.cohorts[1]] == [17, 16]
+    closed = next(event for event in undisturbed.events if event["event"] == "round_closed")
+    assert closed["accepted"] == 30
+
+    record = Outages(0, [calm.with_stored_sum[5]], damaged_uploads).check(scenario)
+    assert record.coordinator_restarts == 1
+    assert_same_tensors(record.model, undisturbed.model, "the final model")
