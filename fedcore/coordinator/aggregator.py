@@ -444,8 +444,10 @@ class Aggregator:
 
     # -- storing an open round's sum ---------------------------------------------------------------
 
-    def hold(self, state: Mapping[str, Any]) -> Coroutine[Any, Any, None]:
+    def hold(self, state: Mapping[str, Any], sync: Callable[[], None]) -> Coroutine[Any, Any, None]:
         """Store the masked sum of all updates so far, with the engine's state.
+
+        ``sync`` syncs the event log.
 
         Raises
         ------
@@ -458,6 +460,8 @@ class Aggregator:
         def write() -> None:
             last_files = _replies_of([self._prepare(update) for update in queued])
             try:
+                # A restart with a stored sum does not log the opening of its round again.
+                sync()
                 self._scheme.hold_sum(last_files, state)
             finally:
                 self._discard_sums()
