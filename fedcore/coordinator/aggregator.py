@@ -3,7 +3,7 @@
 The work is done in threads, so that the event loop stays free. Accepted updates wait in a queue.
 Whenever there are a few, one thread adds them to the reducer of the round's `ReplyPlan`, in one
 pass over the model. When the round is finished, the updates still queued are added in the same pass
-that writes the new global model.
+that writes the new global model, or in the one that stores their sum if they are masked.
 
 Nothing here holds a model: updates and global models are files, and sums are too if they are large.
 """
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping, Sequence
     from pathlib import Path
 
-    from fedcore.aggregation.tensors.model_file import Write
+    from fedcore.aggregation.tensors.model_file import ReadAt, Write
     from fedcore.aggregation.tensors.safetensors_header import Layout
     from fedcore.coordinator.reply_plan import ReplyPlan
     from fedcore.coordinator.schemes.scheme import Scheme
@@ -70,8 +70,6 @@ class CheckpointResult:
     checkpoint_s: float
     fsync_s: float
     """The part of these times that was spent waiting for the disk."""
-    sha256: str = ""
-    """SHA-256 of the model file. It is computed only with secure aggregation."""
     precision_lost: PrecisionLost | None = None
 
 
@@ -159,10 +157,12 @@ class Aggregator:
         """Whether updates are being added, after which their uploads are released."""
         return self._adding is not None and not self._adding.done()
 
-    async def adopt(self, source: Upload | None, state: Mapping[str, Any]) -> CheckpointResult:
+    async def adopt(
+        self, source: Upload | None, state: Mapping[str, Any], sync: Callable[[], None]
+    ) -> CheckpointResult:
         """Store an upload as the initial global model, and start the first round from it.
 
-        ``source`` may be None only in a job with a strategy.
+        ``source`` may be None only in a job with a strategy. See `finish` for the others.
 
         Raises
         ------
@@ -172,33 +172,33 @@ class Aggregator:
         file = None
         if source is not None:
             file = StoredFile(source.checked, source.file.readinto_at)
-        result = await self._store_in_thread(lambda: self._store_initial(file, state))
+        result = await self._store_in_thread(lambda: self._store_initial(file, state, sync))
         if source is not None:
             self._release(source)
         self.begin(result.stored)
         return result
 
-    def _store_initial(self, file: StoredFile | None, state: Mapping[str, Any]) -> StoredVersion:
+    def _store_initial(
+        self, file: StoredFile | None, state: Mapping[str, Any], sync: Callable[[], None]
+    ) -> StoredVersion:
         assert file is not None
-        return self._versions.adopt(file, file.checked.layout.file_bytes, state)
+        return self._versions.adopt(file, file.checked.layout.file_bytes, state, [sync])
 
     async def _store_in_thread(self, store: Callable[[], StoredVersion]) -> CheckpointResult:
         """Run and time a function that writes a checkpoint without aggregating updates."""
         began = time.monotonic()
         disk_wait_before = self._versions.waited_s
 
-        def store_and_hash() -> CheckpointResult:
+        def store_and_time() -> CheckpointResult:
             stored = store()
-            sha256 = self._scheme.hash_model(stored.path)
             return CheckpointResult(
                 stored,
                 aggregation_s=0.0,
                 checkpoint_s=time.monotonic() - began,
                 fsync_s=self._versions.waited_s - disk_wait_before,
-                sha256=sha256,
             )
 
-        return await asyncio.get_running_loop().run_in_executor(self._thread, store_and_hash)
+        return await asyncio.get_running_loop().run_in_executor(self._thread, store_and_time)
 
     # -- adding updates ----------------------------------------------------------------------------
 
@@ -208,14 +208,12 @@ class Aggregator:
         If that fails, later updates are not added, and `finish` raises the error.
         """
         plan = self.plan
-        file = plan.codec.stored_as(
-            upload.checked,
-            upload.file.readinto_at,
-            worker,
-            weight,
-            index,
-            memory=upload.file.memory,
-        )
+        read_at: ReadAt = upload.file.readinto_at
+        memory = upload.file.memory
+        if upload.is_compressed:
+            read_at = plan.codec.reader(plan.base, read_at)
+            memory = None  # the weights exist only while they are read
+        file = plan.codec.stored_as(upload.checked, read_at, worker, weight, index, memory=memory)
         self._queue.append(_AcceptedUpdate(upload, file))
         if not self._is_worth_a_pass():
             return
@@ -369,15 +367,9 @@ class Aggregator:
         sync: Callable[[], None],
         masked: SecureSum | None,
     ) -> CheckpointResult:
-        """Unmask the sum if it is masked, and write the checkpoint."""
-        precision_lost = None
+        """Write the checkpoint. A masked sum is unmasked and checked on the way."""
         if masked is not None:
-            precision_lost = self._scheme.open_sum(version, masked)
-        # `precision_lost` is an event. Store it with the events that close the round ("closed") in
-        # the checkpoint, so that it is logged even after a crash.
-        if precision_lost is not None:
-            stored_event = [precision_lost.event, precision_lost.fields()]
-            state = {**state, "closed": [stored_event, *state["closed"]]}
+            self._scheme.open_sum(masked)
 
         began = time.monotonic()
         disk_wait_before = self._versions.waited_s
@@ -387,9 +379,17 @@ class Aggregator:
             aggregation_s=aggregated_at - began,
             checkpoint_s=time.monotonic() - aggregated_at,
             fsync_s=self._versions.waited_s - disk_wait_before,
-            sha256=self._scheme.hash_model(stored.path),
-            precision_lost=precision_lost,
+            precision_lost=self._scheme.find_lost_precision(version),
         )
+
+    def _with_lost_precision(self, version: int, state: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return a checkpoint's state with any loss of precision, once the reducer has finished."""
+        event = self._scheme.find_lost_precision(version)
+        if event is None:
+            return state
+        # Store it with the events that close the round, so that it is logged even after a crash.
+        stored_event = [event.event, event.fields()]
+        return {**state, "closed": [stored_event, *state["closed"]]}
 
     def _retained_files(self) -> list[UpdateFile]:
         return _replies_of(self._retained)
@@ -421,7 +421,8 @@ class Aggregator:
             aggregated_at = time.monotonic()
             return checked
 
-        stored = self._versions.commit(version, write_body, state, [sync])
+        amend_state = partial(self._with_lost_precision, version)
+        stored = self._versions.commit(version, write_body, state, [sync], amend_state)
         return stored, aggregated_at
 
     def _write_rounded(
@@ -443,24 +444,38 @@ class Aggregator:
 
     # -- storing an open round's sum ---------------------------------------------------------------
 
-    async def hold(self, state: Mapping[str, Any]) -> None:
+    def hold(self, state: Mapping[str, Any], sync: Callable[[], None]) -> Coroutine[Any, Any, None]:
         """Store the masked sum of all updates so far, with the engine's state.
+
+        ``sync`` syncs the event log.
 
         Raises
         ------
         OSError
             The run directory cannot be written.
         """
-        # First add the updates that are still queued, so that the sum is complete.
-        self._adding = asyncio.get_running_loop().create_task(self._add_rest(self._adding))
-        await self._adding
-        await asyncio.get_running_loop().run_in_executor(self._thread, self._scheme.hold_sum, state)
+        # As in `finish`, the queue is taken at once. It is added in the pass that stores the sum.
+        queued = self._take_queue()
 
-    async def _add_rest(self, adding: asyncio.Task[None] | None) -> None:
-        if adding is not None:
-            await adding
-        if self._queue:
-            await self._add_queue()
+        def write() -> None:
+            last_files = _replies_of([self._prepare(update) for update in queued])
+            try:
+                # A restart with a stored sum does not log the opening of its round again.
+                sync()
+                self._scheme.hold_sum(last_files, state)
+            finally:
+                self._discard_sums()
+
+        async def write_and_release() -> None:
+            try:
+                if self._adding is not None:
+                    await self._adding
+                await asyncio.get_running_loop().run_in_executor(self._thread, write)
+            finally:
+                # If the disk is full, their files make room for the last events and the summary.
+                self._release_all(queued)
+
+        return write_and_release()
 
     # -- threads -----------------------------------------------------------------------------------
 

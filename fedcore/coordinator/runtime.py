@@ -11,7 +11,7 @@ import math
 import os
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from fedcore._util.process.log import log_failure
 from fedcore.aggregation.tensors.errors import InvalidResultError
@@ -58,6 +58,8 @@ if TYPE_CHECKING:
     from fedcore.engine.engine import Engine
     from fedcore.protocol.idle_time import IdleTime
     from fedcore.runs.event_log import EventLog
+
+_Written = TypeVar("_Written")
 
 _MAX_MESSAGE_CHARS = 2000
 _LISTED_SLOW_WORKERS = 3
@@ -318,7 +320,8 @@ class Runtime:
                 assert upload is not None
                 self.aggregator.add(upload, worker, weight, index)
             case msg.PersistSum(state):
-                self._run_in_background(self._persist_sum(self._with_run_identity(state)))
+                holding = self.aggregator.hold(self._with_run_identity(state), self.event_log.sync)
+                self._write_in_background(holding, self._report_held_sum)
             case msg.ResumeSum(updates):
                 self._scheme.resume_sum(updates)
             case msg.ForgetUpdates():
@@ -330,16 +333,17 @@ class Runtime:
             case msg.AdoptInitial(upload_id, checkpoint):
                 upload = self.uploads.take(upload_id)
                 state = self._with_run_identity(checkpoint)
-                self._commit_in_background(self._store_initial_model(upload, state))
+                storing = self._store_initial_model(upload, state)
+                self._write_in_background(storing, self._report_commit)
             case msg.RenewRequest(checkpoint):
                 assert isinstance(self.aggregator, StrategyAggregator)
                 state = self._with_run_identity(checkpoint)
                 renewing = self.aggregator.renew_request(state, self.event_log.sync)
-                self._commit_in_background(renewing)
+                self._write_in_background(renewing, self._report_commit)
             case msg.AggregateRound(version, checkpoint, masked):
                 state = self._with_run_identity(checkpoint)
                 finishing = self.aggregator.finish(version, state, self.event_log.sync, masked)
-                self._commit_in_background(finishing)
+                self._write_in_background(finishing, self._report_commit)
 
     async def confirm_end(self) -> bool:
         """Return whether the job has ended. If so, wait until a crash cannot undo that."""
@@ -352,12 +356,6 @@ class Runtime:
         self._result_writer.write(end)
         self._end_committed = self._commit_end()
 
-    def _run_in_background(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
-
     async def _store_initial_model(
         self, upload: Upload | None, state: Mapping[str, Any]
     ) -> CheckpointResult:
@@ -365,7 +363,7 @@ class Runtime:
         self._check_room(upload)
         source = self._start_file or upload
         if source is None:  # a strategy creates the model
-            return await self.aggregator.adopt(None, state)
+            return await self.aggregator.adopt(None, state, self.event_log.sync)
 
         layout = source.checked.layout
         # With a start file, a worker's upload contributes only the roles and the order of tensors.
@@ -373,7 +371,8 @@ class Runtime:
             layout = merge_layouts(layout, upload.checked.layout)
             self._release_upload(upload)
         layout = layout.with_totals(state.get(TOTALS, ""))
-        return await self.aggregator.adopt(await self._with_layout(source, layout), state)
+        model = await self._with_layout(source, layout)
+        return await self.aggregator.adopt(model, state, self.event_log.sync)
 
     def measure_room(self) -> Room:
         """Return the free space of the run directory."""
@@ -381,17 +380,18 @@ class Runtime:
 
     def must_hold_back_upload(self, size_bytes: int) -> bool:
         """Return whether a new update has to wait, because the disk might otherwise fill up."""
-        files = self.spool.count_files_with(size_bytes)
-        if files is None:
+        growth_bytes = self.spool.count_growth_bytes(size_bytes)
+        if not growth_bytes:
             return False
-        # The check before the first round has counted so many.
+        spool_bytes = self.spool.count_reserved_bytes() + growth_bytes
+        # The check before the first round has counted so much.
         needs = estimate_disk(self._scheme, self.aggregator.layout)
-        if files * size_bytes <= needs.uploads:
+        if spool_bytes <= needs.uploads:
             return False
         # Waiting is useless if nothing is under way that would free a file.
         if not self.uploads_in_flight and not self.aggregator.is_adding:
             return False
-        missing_bytes = files * size_bytes - self.spool.count_disk_bytes()
+        missing_bytes = spool_bytes - self.spool.count_disk_bytes()
         return self.measure_room().free_bytes < needs.checkpoints + needs.sums + missing_bytes
 
     def _check_room(self, upload: Upload | None) -> None:
@@ -416,8 +416,15 @@ class Runtime:
         self._release_upload(source)
         return copy
 
-    def _commit_in_background(self, writing: Coroutine[Any, Any, CheckpointResult]) -> None:
-        task = self._run_in_background(self._report_commit(writing))
+    def _write_in_background(
+        self,
+        writing: Coroutine[Any, Any, _Written],
+        report: Callable[[Awaitable[_Written]], Coroutine[Any, Any, None]],
+    ) -> None:
+        """Start a task in which ``report`` waits for a write, and tells the engine its outcome."""
+        task = asyncio.get_running_loop().create_task(report(writing))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
         task.add_done_callback(lambda _: writing.close())  # it may be canceled before it starts
 
     async def _report_commit(self, writing: Awaitable[CheckpointResult]) -> None:
@@ -439,10 +446,11 @@ class Runtime:
         except Exception as error:  # noqa: BLE001 - as in `handle`
             self._end_because_of_bug(error)
 
-    async def _persist_sum(self, state: Mapping[str, Any]) -> None:
+    async def _report_held_sum(self, holding: Awaitable[None]) -> None:
+        """Wait until a masked sum is stored, and tell the engine how that went."""
         try:
             with self.idle.own_work(is_round_open=True):
-                await self.aggregator.hold(state)
+                await holding
         except BucketError:
             pass  # as in `_report_commit`
         except OSError as error:
@@ -490,7 +498,7 @@ class Runtime:
                 result.aggregation_s,
                 result.checkpoint_s,
                 result.fsync_s,
-                result.sha256,
+                stored.sha256,
                 stored.state,
             )
         )

@@ -228,9 +228,11 @@ class StrategyAggregator(Aggregator):
         self.begin(result.stored)
         return result
 
-    def _store_initial(self, file: StoredFile | None, state: Mapping[str, Any]) -> StoredVersion:
+    def _store_initial(
+        self, file: StoredFile | None, state: Mapping[str, Any], sync: Callable[[], None]
+    ) -> StoredVersion:
         files = [] if file is None else [_read_into_memory(file)]
-        return self._step(0, state, files, sync=[])
+        return self._step(0, state, files, [sync])
 
     def _reduce_and_commit(
         self,
@@ -251,6 +253,7 @@ class StrategyAggregator(Aggregator):
         else:
             plan.reducer.finish(self._append_to_aggregate, last=last_files)
         aggregated_at = time.monotonic()
+        state = self._with_lost_precision(version, state)
 
         replies = []
         if plan.keeps_replies:

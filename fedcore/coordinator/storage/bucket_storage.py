@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from fedcore.aggregation.tensors.model_file import CheckedLayout, Write
     from fedcore.coordinator.config import CoordinatorOptions
     from fedcore.coordinator.job_file import JobInput
-    from fedcore.coordinator.storage.checkpoints import StoredVersion, WriteBody
+    from fedcore.coordinator.storage.checkpoints import AmendState, StoredVersion, WriteBody
     from fedcore.runs.continuation import RunMismatchError
 
 EVENTS_SECONDS = 30.0
@@ -90,10 +90,11 @@ class BucketStorage(RunStorage):
         """Return the message with the bucket's URL."""
         return error.describe(self._working_copy.bucket.url, "prefix")
 
-    def checkpoints(self, keep: int) -> CheckpointStore:
+    def checkpoints(self, keep: int, *, with_sha256: bool = False) -> CheckpointStore:
         """Return a store that commits each global model."""
+        folder = self._run_dir / VERSIONS
         return _CommittedCheckpoints(
-            self._run_dir / VERSIONS, keep, self._working_copy, self._commit_guard
+            folder, keep, self._working_copy, self._commit_guard, with_sha256=with_sha256
         )
 
     def held_sums(self) -> HeldSums:
@@ -229,8 +230,10 @@ class _CommittedCheckpoints(CheckpointStore):
         keep: int,
         copy: WorkingCopy,
         commit_guard: Callable[[], AbstractContextManager[None]],
+        *,
+        with_sha256: bool,
     ) -> None:
-        super().__init__(folder, keep)
+        super().__init__(folder, keep, with_sha256=with_sha256)
         self._working_copy = copy
         self._commit_guard = commit_guard
 
@@ -240,6 +243,7 @@ class _CommittedCheckpoints(CheckpointStore):
         write_body: WriteBody,
         state: Mapping[str, Any],
         sync_also: Sequence[Callable[[], None]] = (),
+        amend_state: AmendState = dict,
     ) -> StoredVersion:
         """Write a version, upload its weights meanwhile, and commit it."""
         upload = self._working_copy.begin_upload()
@@ -252,7 +256,7 @@ class _CommittedCheckpoints(CheckpointStore):
 
             return write_body(write_both, write_state)
 
-        stored = super().commit(version, write_and_upload, state, sync_also)
+        stored = super().commit(version, write_and_upload, state, sync_also, amend_state)
         with self._commit_guard():
             self._working_copy.commit(
                 entries=(VERSIONS, RESULTS), uploads={f"{VERSIONS}/{stored.path.name}": upload}

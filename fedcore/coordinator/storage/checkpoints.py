@@ -19,6 +19,7 @@ A version that the state lists as ``retained``, such as the best one, gets a har
 
 from __future__ import annotations
 
+import hashlib
 import os
 import time
 import weakref
@@ -31,6 +32,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 import xxhash
 
 from fedcore._util.files.checksums import checksum_file, dump_checked
+from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.files.sync import link_or_copy, sync_data, sync_directory, sync_file
 from fedcore.aggregation.tensors.errors import InvalidHeaderError
 from fedcore.aggregation.tensors.model_file import CheckedLayout
@@ -53,6 +55,9 @@ if TYPE_CHECKING:
 WriteBody: TypeAlias = "Callable[[Write, Write], CheckedLayout]"
 """A function that takes two writers, one for the model and one for the algorithm's state, if any.
 It returns the model's checked layout."""
+AmendState: TypeAlias = "Callable[[Mapping[str, Any]], Mapping[str, Any]]"
+"""A function that returns the state of the job, with what has come to light while the model was
+written."""
 
 _SCHEMA = 3
 """Version of the format. A checkpoint of any other is refused."""
@@ -76,6 +81,8 @@ class StoredVersion:
     """Content of the JSON file."""
     optimizer: CheckedLayout | None = None
     """Tensors of the algorithm's state; None if it has none."""
+    sha256: str = ""
+    """SHA-256 of the file, if its store computes that."""
 
     @property
     def algorithm_state_path(self) -> Path:
@@ -101,12 +108,15 @@ class CheckpointStore:
         The directory; it is created if necessary.
     keep : int
         Number of versions to keep.
+    with_sha256 : bool
+        Also compute the SHA-256 of each model.
     """
 
-    def __init__(self, folder: Path, keep: int) -> None:
+    def __init__(self, folder: Path, keep: int, *, with_sha256: bool = False) -> None:
         """Create the folder. Existing checkpoints are read only by `newest`."""
         self._folder = folder
         self._keep = keep
+        self._with_sha256 = with_sha256
         self._sync_threads = ThreadPoolExecutor(3, thread_name_prefix="sync")
         self._retained: set[int] = set()
         """The versions that the newest checkpoint retains."""
@@ -224,6 +234,7 @@ class CheckpointStore:
         write_body: WriteBody,
         state: Mapping[str, Any],
         sync_also: Sequence[Callable[[], None]] = (),
+        amend_state: AmendState = dict,
     ) -> StoredVersion:
         """Write a version and sync it to disk, then remove the versions that are no longer kept.
 
@@ -238,6 +249,8 @@ class CheckpointStore:
         sync_also : sequence of callable
             Functions that sync other files that must be on disk before this version is committed.
             They run in parallel with its syncs.
+        amend_state : callable
+            See `AmendState`. It is called after ``write_body``.
 
         Raises
         ------
@@ -245,7 +258,7 @@ class CheckpointStore:
             The directory cannot be written; earlier versions are intact.
         """
         try:
-            return self._commit(version, write_body, state, sync_also)
+            return self._commit(version, write_body, state, sync_also, amend_state)
         except Exception:
             self._remove_unfinished(version)
             raise
@@ -256,6 +269,7 @@ class CheckpointStore:
         write_body: WriteBody,
         state: Mapping[str, Any],
         sync_also: Sequence[Callable[[], None]],
+        amend_state: AmendState,
     ) -> StoredVersion:
         """Do the work of `commit`, which cleans up if this fails."""
         # 1. Link the versions that this checkpoint retains, before any of them is pruned.
@@ -270,7 +284,8 @@ class CheckpointStore:
         }
 
         # 2. Write and sync the files under temporary names. Renaming them commits the version.
-        stored = self._write_parts(version, write_body, state, checksums, sync_also)
+        final_state = partial(amend_state, state)
+        stored = self._write_parts(version, write_body, final_state, checksums, sync_also)
         self._rename_parts(version)
 
         # 3. Remove what is no longer needed. The versions that the previous checkpoint retains
@@ -300,7 +315,7 @@ class CheckpointStore:
         self,
         version: int,
         write_body: WriteBody,
-        state: Mapping[str, Any],
+        final_state: Callable[[], Mapping[str, Any]],
         retained_checksums: Mapping[str, str],
         sync_also: Sequence[Callable[[], None]],
     ) -> StoredVersion:
@@ -311,19 +326,27 @@ class CheckpointStore:
         # a commit whose renames were interrupted. The optimizer's file is created only if the
         # algorithm writes to it.
         model.create()
+        sha256 = hashlib.sha256()
+
+        # A large model has left the page cache by its end, so hash it on the way.
+        def write_model(piece: memoryview) -> None:
+            model.write(piece)
+            if self._with_sha256:
+                sha256.update(piece)
+
         with (
             closing(model),
             closing(optimizer),
             self._part_path(version, ".json").open("wb", buffering=0) as state_file,
         ):
-            model_layout = write_body(model.write, optimizer.write)
+            model_layout = write_body(write_model, optimizer.write)
             model.wait_for_syncs()
             optimizer.wait_for_syncs()
 
             # The JSON file has the checksums of the others.
             checksum = model.digest.hexdigest()
             full_state = {
-                **state,
+                **final_state(),
                 "schema": _SCHEMA,
                 "base": checksum,
                 "size_bytes": model.size_bytes,
@@ -342,9 +365,15 @@ class CheckpointStore:
 
             file_syncs = [partial(sync_file, descriptor) for descriptor in descriptors]
             self._sync(*file_syncs, *sync_also)
-        path = self.path(version)
         return StoredVersion(
-            version, path, checksum, model.size_bytes, model_layout, full_state, optimizer_layout
+            version,
+            self.path(version),
+            checksum,
+            model.size_bytes,
+            model_layout,
+            full_state,
+            optimizer_layout,
+            sha256=sha256.hexdigest() if self._with_sha256 else "",
         )
 
     def _part_path(self, version: int, suffix: str) -> Path:
@@ -365,8 +394,14 @@ class CheckpointStore:
         are_weights_pending = self._part_path(version, ".safetensors").exists()
         return has_old_state and is_state_pending and not are_weights_pending
 
-    def adopt(self, source: StoredFile, size_bytes: int, state: Mapping[str, Any]) -> StoredVersion:
-        """Copy a checked file as version 0, byte for byte."""
+    def adopt(
+        self,
+        source: StoredFile,
+        size_bytes: int,
+        state: Mapping[str, Any],
+        sync_also: Sequence[Callable[[], None]] = (),
+    ) -> StoredVersion:
+        """Copy a checked file as version 0, byte for byte, and `commit` it."""
 
         def copy(write: Write, _write_optimizer: Write) -> CheckedLayout:
             buffer = memoryview(bytearray(PIECE_BYTES))
@@ -379,7 +414,7 @@ class CheckpointStore:
                 offset += count
             return source.checked
 
-        return self.commit(0, copy, state)
+        return self.commit(0, copy, state, sync_also)
 
     def _load(self, number: int) -> StoredVersion | Damage:
         """Return a version, or which of its files is damaged and how."""
@@ -402,7 +437,10 @@ class CheckpointStore:
             return Damage(number, f"{error.filename} is missing")
         except ValueError as error:
             return Damage(number, str(error))
-        return StoredVersion(number, path, checksum, size_bytes, checked, state, optimizer_layout)
+        sha256 = hash_file(path) if self._with_sha256 else ""
+        return StoredVersion(
+            number, path, checksum, size_bytes, checked, state, optimizer_layout, sha256
+        )
 
     def _remove_unfinished(self, version: int) -> None:
         """Delete a partly written version, to leave room for the last events and the summary."""
