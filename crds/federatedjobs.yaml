@@ -2024,7 +2024,7 @@ spec:
                         minimum: 0
                         maximum: 100
                       cause:
-                        description: '``link``, ``evaluation``, ``worker_disk``, ``slow_worker``, ``coordinator_disk`` or ``aggregation``.'
+                        description: '``link``, ``evaluation``, ``worker_disk``, ``slow_worker``, ``lost_worker``, ``coordinator_disk`` or ``aggregation``.'
                         type: string
                         maxLength: 128
                       causePercent:

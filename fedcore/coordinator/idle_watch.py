@@ -14,7 +14,14 @@ from dataclasses import dataclass
 from statistics import fmean
 from typing import TYPE_CHECKING, NamedTuple
 
-from fedcore.protocol.events import RoundClosed, RoundOpened, TaskSent, UpdateReceived
+from fedcore.protocol.events import (
+    RoundClosed,
+    RoundOpened,
+    TaskSent,
+    UpdateReceived,
+    WorkerLost,
+    WorkerRegistered,
+)
 from fedcore.protocol.idle_time import IdleCause, IdleTime
 from fedcore.protocol.reasons import Outcome, Result
 
@@ -126,6 +133,8 @@ class IdleWatch:
         self._trips: dict[str, _Trip] = {}
         self._own_work: dict[IdleCause, float] = defaultdict(float)
         self._own_work_while_open = 0.0
+        self._lost_worker = ""
+        """The last one that was lost or restarted."""
         # All closed rounds.
         self._rounds = 0
         self._seconds = 0.0
@@ -142,6 +151,9 @@ class IdleWatch:
                 self._trips.clear()
                 self._own_work.clear()
                 self._own_work_while_open = 0.0
+                self._lost_worker = ""
+            case WorkerLost() | WorkerRegistered(kind="restart"):
+                self._lost_worker = event.worker
             case TaskSent():
                 self._trips[event.worker] = _Trip(event.worker, self._clock(), event.evaluate)
             case UpdateReceived(result=Result.ACCEPTED) if event.worker in self._trips:
@@ -212,10 +224,11 @@ class IdleWatch:
             return
         self._add(IdleCause.SLOW_WORKER, slowest.train_s - mean_training, worker)
 
-        # 4. Whoever the round has waited for after that. Other delays, such as that of a restart,
-        #    get no cause here; the report lists them as incidents.
+        # 4. Whoever the round has waited for besides. Other delays get no cause.
         remainder = collecting_seconds - (slowest.seconds or 0.0)
-        if closed.stragglers:
+        if self._lost_worker:
+            self._add(IdleCause.LOST_WORKER, remainder, self._lost_worker)
+        elif closed.stragglers:
             late = [trip.worker for trip in self._trips.values() if trip.seconds is None]
             self._add(IdleCause.SLOW_WORKER, remainder, min(late, default=""))
         elif self._has_evaluators:

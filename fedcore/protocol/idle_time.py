@@ -15,6 +15,7 @@ class IdleCause(StrEnum):
     WORKER_DISK = "worker_disk"
     """A worker loads the model, or saves and encodes its update."""
     SLOW_WORKER = "slow_worker"
+    LOST_WORKER = "lost_worker"
     COORDINATOR_DISK = "coordinator_disk"
     AGGREGATION = "aggregation"
     """The coordinator or the job's strategy computes the next model."""

@@ -17,10 +17,12 @@ if TYPE_CHECKING:
 class _IdleAdvice(NamedTuple):
     cause: str
     remedy: str
+    place: str = "most of all at"
+    """The words before the name of a worker."""
 
 
 _MAX_NAMES = 5
-_IDLE_GUIDE = "docs/guides/compression.md"
+_IDLE_GUIDE = "docs/guides/compression.md#what-holds-up-a-round"
 _COMPRESS = "set transport.compression to true in a new job"
 _IDLE: dict[str, _IdleAdvice] = {
     IdleCause.LINK: _IdleAdvice(
@@ -33,7 +35,12 @@ _IDLE: dict[str, _IdleAdvice] = {
         "loading the model and saving the result", "put that worker's state on a faster disk"
     ),
     IdleCause.SLOW_WORKER: _IdleAdvice(
-        "waiting for slower workers", "give them faster machines, or less work"
+        "waiting for slower workers", "give them faster machines, or less work", "above all for"
+    ),
+    IdleCause.LOST_WORKER: _IdleAdvice(
+        "waiting for lost workers",
+        "find out why they stop, or let them load faster",
+        "above all for",
     ),
     IdleCause.COORDINATOR_DISK: _IdleAdvice(
         "the coordinator's disk or bucket",
@@ -68,12 +75,7 @@ def describe_speed(summary: RunSummary) -> list[str]:
     """Return sentences on what the workers have waited for, and on options that had no effect."""
     sentences = []
     if summary.idle is not None:
-        # The advice to balance the job says the same, and more.
-        is_repeated = summary.idle.cause is IdleCause.SLOW_WORKER and bool(
-            summary.balancing_saves_percent
-        )
-        if not is_repeated:
-            sentences.append(describe_idle_time(summary.idle, summary.idle.worker))
+        sentences.append(describe_idle_time(summary.idle, summary.idle.worker))
     sentences += [_UNCOMPRESSED[cause] for cause in summary.uncompressed]
     if summary.balancing_saves_percent is not None:
         sentences.append(
@@ -96,7 +98,7 @@ def describe_idle_time(idle: IdleTime | IdleStatus, worker: str) -> str:
     advice = _IDLE.get(idle.cause)
     if advice is None:  # a newer coordinator has named it
         return f"{sentence} ({idle.cause})"
-    place = f", most of all at {worker}" if worker else ""
+    place = f", {advice.place} {worker}" if worker else ""
     remedy = advice.remedy
     if idle.cause == IdleCause.LINK and idle.could_compress:
         remedy = f"{_COMPRESS}, and {remedy}"

@@ -382,8 +382,8 @@ class IdleStatus(StatusModel):
     percent: Percent
     """Share of the time since the coordinator's last start."""
     cause: Word
-    """``link``, ``evaluation``, ``worker_disk``, ``slow_worker``, ``coordinator_disk`` or
-    ``aggregation``."""
+    """``link``, ``evaluation``, ``worker_disk``, ``slow_worker``, ``lost_worker``,
+    ``coordinator_disk`` or ``aggregation``."""
     cause_percent: Percent
     """The cause's share of that time."""
     worker: Word = ""

@@ -9,7 +9,13 @@ import pytest
 
 from fedcore.coordinator.idle_watch import IdleWatch
 from fedcore.coordinator.server.application import TransferTime
-from fedcore.protocol.events import RoundClosed, RoundOpened, TaskSent, UpdateReceived
+from fedcore.protocol.events import (
+    RoundClosed,
+    RoundOpened,
+    TaskSent,
+    UpdateReceived,
+    WorkerRegistered,
+)
 from fedcore.protocol.idle_time import IdleCause
 from fedcore.spec import Spec
 
@@ -32,6 +38,7 @@ class Site:
     """Further time of its download, which the coordinator does not see."""
     is_queued: bool = False
     is_late: bool = False
+    restarts: bool = False
 
     @property
     def began(self):
@@ -74,6 +81,8 @@ class Job:
 
     def _play_order(self, worker, site, evaluate):
         sent_at = self.now
+        if site.restarts:
+            self.watch.feed(WorkerRegistered(worker=worker, attempt=2, kind="restart", samples=1))
         self.watch.feed(TaskSent(round=1, worker=worker, attempt=1, epochs=1, evaluate=evaluate))
         self.watch.add_transfer(worker, TransferTime(False, site.download, 0))
         for second in range(0, math.ceil(site.began + site.train + site.save), HEARTBEAT_SECONDS):
@@ -143,7 +152,10 @@ def test_the_largest_cause_and_its_share_are_found_in_random_rounds(seed):
         pytest.param(
             [Site(), Site(is_late=True)], {"wait": 40}, ("slow_worker", "worker-1"), id="late"
         ),
-        pytest.param([Site(upload=25)], {"wait": 300}, None, id="a restart"),
+        pytest.param([Site(upload=25)], {"wait": 300}, None, id="an unknown delay"),
+        pytest.param(
+            [Site(), Site(restarts=True)], {"wait": 300}, ("lost_worker", "worker-1"), id="restart"
+        ),
         pytest.param([Site(train=1, evaluate=9)], {}, None, id="short rounds"),
         pytest.param([Site(train=1, upload=12)], {}, ("link", "worker-0"), id="short, slow link"),
         pytest.param([Site(train=1, upload=2)], {}, None, id="a short job"),
