@@ -103,7 +103,8 @@ jobs:
   gangScheduler: ""                # scheduler with the Coscheduling plugin, which starts a job only if its quorum fits (docs/guides/queues.md)
   networkPolicy: {enabled: true}   # create NetworkPolicies for the pods of each job
 
-# `helm test` tries each profile in this namespace, or in one that the profile lists. Empty: the first of `namespaces`, or else default;
+# `helm test` runs a small job in this namespace, and tries each profile there or in one that the profile lists.
+# Empty: the first of `namespaces`, or else default;
 # training if the release itself is in default.
 test: {namespace: ""}
 

@@ -637,6 +637,7 @@ class Runtime:
             recent_rounds=engine.state.recent,
             slowest_workers=self._slowest_workers(),
             checkpoint_version=engine.version,
+            scraped=self.scrapes.has_been_scraped,
             summary=self.summary(),
         )
 

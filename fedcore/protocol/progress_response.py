@@ -130,5 +130,7 @@ class Progress(BaseModel):
     recent_rounds: list[dict[str, Any]] = Field(max_length=5)
     slowest_workers: list[dict[str, Any]] = Field(max_length=3)
     checkpoint_version: int | None
+    scraped: bool = False
+    """Whether anyone has fetched the metrics of this process."""
     summary: dict[str, Any] | None = None
     """A `fedcore.spec.status.SummaryStatus`."""

@@ -8,7 +8,7 @@ import pytest
 
 from fedcore.spec.crd import JOBS, definition_yaml
 from fedcore_operator.resources.pods import dry_run_manifests
-from fedcore_operator.resources.preflight import preflight_job
+from fedcore_operator.resources.preflight import acceptance_job, preflight_job
 from fedcore_operator.resources.template_merge import strategic_merge
 from support.operator_objects import SETTINGS, make_job
 from support.waiting import eventually
@@ -242,13 +242,19 @@ def test_the_operator_may_create_no_jobs_but_those_of_helm_test(release, apiserv
         "apply", "--server-side", "--force-conflicts", "--filename=-", stdin=definition_yaml(JOBS)
     )
     apiserver.wait_for_crds("federatedjobs.fedcore.dev")
-    job = preflight_job("default", release.jobs, SETTINGS)
-    running = {**job, "spec": {**job["spec"], "suspend": False}}
+    job = acceptance_job(release.jobs, SETTINGS)
     renamed = {**job, "metadata": {"name": "other", "namespace": release.jobs}}
-    eventually(lambda: "jobs of helm test" in release.refusal(running), "the policy in force")
-    assert "jobs of helm test" in release.refusal(renamed)
+    eventually(lambda: "jobs of helm test" in release.refusal(renamed), "the policy in force")
+    for changes in (
+        {"task": {"entrypoint": "fedcore.tasks.mnist:numpy_task"}},
+        {"strategy": {"entrypoint": "own:Strategy"}},
+        {"workers": {"replicas": 2, "sites": [{"name": "hospital", "indexes": "0"}]}},
+    ):
+        other = {**job, "spec": job["spec"] | changes}
+        assert "jobs of helm test" in release.refusal(other), changes
     assert release.refusal(job) == ""
-    assert release.refusal(running, "--as=somebody", "--as-group=system:masters") == ""
+    assert release.refusal(preflight_job("default", release.jobs, SETTINGS)) == ""
+    assert release.refusal(renamed, "--as=somebody", "--as-group=system:masters") == ""
 
 
 def test_others_are_not_bound(release):

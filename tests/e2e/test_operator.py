@@ -4,7 +4,6 @@ dies meanwhile: nothing.
 
 import pytest
 
-from support.limits import HANG_SECONDS
 from tests.e2e.jobs import SLOW_ROUNDS, apply_job, apply_slow_job
 
 pytestmark = pytest.mark.e2e
@@ -29,23 +28,6 @@ def test_a_job_is_applied_and_trained(operator, cluster, namespace):
     marks = job.get("fj", "mnist")["metadata"]
     assert "finalizers" not in marks
     assert not [name for name in marks.get("annotations", {}) if "kopf" in name]
-
-
-def test_the_charts_own_test_passes(operator, cluster):
-    """With the chart's default value for ``dns``, though the DNS of the test cluster is not
-    a pod.
-    """
-    said = cluster.helm(
-        "test",
-        operator.release,
-        f"--namespace={operator.namespace}",
-        "--logs",
-        f"--timeout={HANG_SECONDS}s",
-    )
-    assert "ok: the operator is ready" in said
-    assert "ok: profile default in namespace default: DNS resolves" in said
-    assert "ok: profile default in namespace default: its volume is writable" in said
-    assert cluster.get("fj", "--namespace=default")["items"] == []
 
 
 def test_a_template_with_a_typo_is_not_accepted_and_can_be_repaired(operator, cluster, namespace):

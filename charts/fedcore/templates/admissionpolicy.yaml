@@ -92,7 +92,7 @@ spec:
   policyName: {{ .Release.Namespace }}-{{ include "fedcore.name" . }}
   validationActions: [Deny]
 ---
-# The account may create jobs only for `helm test`, whose jobs are suspended. It has no permission to resume them.
+# The account may create jobs only for `helm test`: they run a fixed task, and involve no sites. It has no permission to edit them.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -108,8 +108,11 @@ spec:
       expression: request.userInfo.username == 'system:serviceaccount:{{ .Release.Namespace }}:{{ include "fedcore.serviceAccount" . }}'
   validations:
     - reason: Forbidden
-      message: the operator may only create the suspended jobs of helm test
-      expression: object.spec.suspend && object.metadata.name.startsWith('helm-test-')
+      message: the operator may only create the jobs of helm test
+      expression: >-
+        object.metadata.name.startsWith('helm-test-') &&
+        object.spec.task.?entrypoint.orValue('') == 'fedcore.tasks.acceptance:AcceptanceTask' &&
+        !has(object.spec.project) && !has(object.spec.strategy) && object.spec.workers.?sites.orValue([]).size() == 0
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

@@ -49,17 +49,19 @@ class ScrapeTracker:
 
     def __init__(self, *, monitored: bool = False) -> None:
         self._monitored = monitored
-        self._seen = False
+        self.has_been_scraped = False
         self._spare_seconds = 0.0
         self._fetched = asyncio.Event()
 
     def linger_seconds(self, limit_seconds: int) -> int:
         """Return how long to wait for a last scrape."""
-        return linger_seconds(limit_seconds, monitored=self._monitored, scraped=self._seen)
+        return linger_seconds(
+            limit_seconds, monitored=self._monitored, scraped=self.has_been_scraped
+        )
 
     def begun(self) -> None:
         """Record the start of a scrape."""
-        self._seen = True
+        self.has_been_scraped = True
 
     def answered(self, *, final: bool, spare_seconds: float = math.inf) -> None:
         """Record the end of a scrape, and whether it included the final values.

@@ -201,7 +201,11 @@ class KubernetesApi:
 
     async def list_warnings(self, namespace: str, uid: str) -> ApiResponse:
         """Read the warnings about an object, except those of the scheduler."""
-        selector = f"regarding.uid={uid},type=Warning,reason!=FailedScheduling"
+        return await self.list_events(namespace, uid, "type=Warning,reason!=FailedScheduling")
+
+    async def list_events(self, namespace: str, uid: str, fields: str) -> ApiResponse:
+        """Read the events about an object that match a field selector."""
+        selector = f"regarding.uid={uid},{fields}"
         return await self._request("list", _path("Event", namespace), {"fieldSelector": selector})
 
     async def get(self, manifest: Manifest) -> ApiResponse:
@@ -228,17 +232,21 @@ class KubernetesApi:
         """Replace the status of an object, as `update` does with the rest of it."""
         return await self._request("update", _object_path(manifest) + "/status", body=manifest)
 
-    async def delete(self, kind: str, namespace: str, name: str, uid: str) -> ApiResponse:
-        """Delete an object if it has this uid.
+    async def delete(
+        self, kind: str, namespace: str, name: str, uid: str, *, grace_seconds: int | None = None
+    ) -> ApiResponse:
+        """Delete an object if it has this uid; a pod within its own grace period by default.
 
         Objects that it owns are deleted in the background.
         """
-        body = {
+        body: dict[str, Any] = {
             "apiVersion": "v1",
             "kind": "DeleteOptions",
             "preconditions": {"uid": uid},
             "propagationPolicy": "Background",
         }
+        if grace_seconds is not None:
+            body["gracePeriodSeconds"] = grace_seconds
         return await self._request("delete", _path(kind, namespace, name), body=body)
 
     async def write_status(self, job: StoredJob, status: Status) -> ApiResponse:

@@ -74,7 +74,7 @@ def forbidden_fields(job: Job, settings: OperatorSettings) -> list[str]:
             "start without the project's files; choose another profile"
         )
     if settings.templates != "any":
-        problems += policy.problems(job)
+        problems += policy.problems(job, profile)
         # If users may ship code anyway, other ways to run it need not be closed.
         if settings.projects != "always":
             problems += policy.code_problems(job)
@@ -288,7 +288,7 @@ class _Policy:
         for location, name in _secret_references(path, value):
             yield from self._check_name(location, name, "secrets")
 
-    def problems(self, job: Job) -> Iterator[str]:
+    def problems(self, job: Job, profile: Profile) -> Iterator[str]:
         """Yield what else ``placement`` or ``none`` forbids."""
         coordinator = job.spec.coordinator
         workers = job.spec.workers
@@ -303,7 +303,9 @@ class _Policy:
             "spec.coordinator.checkpoint.volumeClaimTemplate",
             coordinator.checkpoint.volume_claim_template,
         )
-        yield from self._check_name("spec.workers.image", workers.image, "images")
+        # The administrator has chosen this image, and the workers of `helm test` run it.
+        if workers.image != profile.coordinator.image:
+            yield from self._check_name("spec.workers.image", workers.image, "images")
         yield from self._check_template(
             "spec.workers.template", workers.template or {}, Role.WORKER
         )

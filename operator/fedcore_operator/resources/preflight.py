@@ -1,14 +1,16 @@
-"""What ``helm test`` creates to try a profile: a suspended job, and a stand-in coordinator.
+"""What ``helm test`` creates: a small job, and for each profile a stand-in coordinator.
 
-The pod runs `fedcore.coordinator.preflight` with the coordinator's image, placement, identity,
-storage and network policy. The job owns all of it, so deleting the job cleans up.
+The stand-in runs `fedcore.coordinator.preflight` with the coordinator's image, placement, identity,
+storage and network policy. A suspended job owns all of it, so deleting that job cleans up.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from fedcore.protocol import acceptance
 from fedcore.spec import API_VERSION, KIND
+from fedcore_operator.api.profiles import DEFAULT
 from fedcore_operator.resources.checkpoint_volume import checkpoint_claim
 from fedcore_operator.resources.network_policy import dns_rule, network_policies
 from fedcore_operator.resources.pods import STATE_DIR, coordinator_pod, resolve_images
@@ -34,13 +36,32 @@ def preflight_job(profile: str, namespace: str, settings: OperatorSettings) -> M
     """Return a job that names a profile and never starts."""
     checkpoint = {} if settings.profiles[profile].bucket else {"whenDeleted": "Delete"}
     spec = {
-        "profile": profile,
         "suspend": True,
-        "rounds": 1,
-        "task": {"entrypoint": "fedcore.tasks.mnist:numpy_task"},
         "workers": {"replicas": 1},
         "coordinator": {"checkpoint": checkpoint},
     }
+    return _job(profile, namespace, spec, settings)
+
+
+def acceptance_job(namespace: str, settings: OperatorSettings) -> Manifest:
+    """Return the job of `fedcore.tasks.acceptance`, with the default profile."""
+    profile = settings.profiles[DEFAULT]
+    # Nothing would delete its run from a bucket.
+    checkpoint = {"ephemeral": True} if profile.bucket else {"whenDeleted": "Delete"}
+    spec = {
+        # The workers' own image may have gigabytes, and this one is pulled anyway.
+        "workers": {"replicas": acceptance.WORKERS, "image": profile.coordinator.image},
+        "coordinator": {"checkpoint": checkpoint},
+        "quorum": {"percent": 100},
+        "metrics": {"lingerSeconds": 0},
+    }
+    return _job(DEFAULT, namespace, spec, settings)
+
+
+def _job(profile: str, namespace: str, spec: Manifest, settings: OperatorSettings) -> Manifest:
+    """Return a job with these parts of a spec. The chart's admission policy demands the rest."""
+    task = {"entrypoint": acceptance.ENTRYPOINT}
+    spec = {"profile": profile, "rounds": acceptance.ROUNDS, "task": task, **spec}
     # A policy that requires labels of pods may require them of the job and its claim too.
     template = settings.profiles[profile].coordinator.template
     labels = template.get("metadata", {}).get("labels", {})

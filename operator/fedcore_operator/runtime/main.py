@@ -40,7 +40,7 @@ from fedcore_operator.resources.network_policy import name_server_peers
 from fedcore_operator.runtime.cache import JobCache, JobKey
 from fedcore_operator.runtime.executor import Executor
 from fedcore_operator.runtime.health import Health
-from fedcore_operator.runtime.installation_check import CheckResult, check_installation
+from fedcore_operator.runtime.installation_check.checks import check_installation
 from fedcore_operator.runtime.kueue import watch_workloads
 from fedcore_operator.runtime.leader_election import LeaderElector
 from fedcore_operator.runtime.logging import configure_logging
@@ -53,6 +53,7 @@ from fedcore_operator.runtime.work_queue import WorkQueue
 if TYPE_CHECKING:
     from fedcore_operator.clients.job_credentials import OperatorCredentials
     from fedcore_operator.clients.kubernetes_api import KubernetesApi
+    from fedcore_operator.runtime.installation_check.results import CheckResult
 
 EXIT_FAILED = 1
 EXIT_USAGE = 2

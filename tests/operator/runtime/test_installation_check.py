@@ -1,24 +1,31 @@
-"""``helm test``: its verdict on the operator, where it tries a profile, and the pod that it does so
-with.
+"""``helm test``: its verdict on the operator, where and how it tries a profile, and how it follows
+its job. tests/e2e/test_helm_test.py runs it on a cluster.
 """
 
 import asyncio
 
+import aiohttp
 import pytest
 
+from fedcore.spec import Status
 from fedcore_operator.api.job import parse_job
 from fedcore_operator.api.names import OPERATOR_LABELS
 from fedcore_operator.api.profiles import with_bucket
 from fedcore_operator.clients.kubernetes_api import ApiResponse
+from fedcore_operator.controller.job_policy import forbidden_fields
 from fedcore_operator.resources.network_policy import dns_rule
-from fedcore_operator.resources.preflight import preflight_job, preflight_manifests
-from fedcore_operator.runtime.installation_check import (
-    _results,
+from fedcore_operator.resources.preflight import acceptance_job, preflight_job, preflight_manifests
+from fedcore_operator.runtime.installation_check import job_check
+from fedcore_operator.runtime.installation_check.checks import (
     check_installation,
     check_operator,
     namespace_for,
 )
+from fedcore_operator.runtime.installation_check.profile_check import judge
+from fedcore_operator.runtime.installation_check.results import CheckError, CheckResult
+from support.coordinator import start_coordinator, stop_coordinator
 from support.operator_objects import UID, make_settings
+from support.ports import free_port
 
 READY = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
 CRASHING = {
@@ -82,13 +89,17 @@ def test_where_a_profile_is_tried(allowed, settings, expected):
     assert namespace_for(settings.profiles["tried"], settings) == expected
 
 
-def manifests(settings):
-    raw = preflight_job("default", "ns", settings)
+def stored(raw):
+    """Return a job's manifest as the API server would return it."""
     raw["metadata"] |= {"name": "test", "uid": UID, "creationTimestamp": "2026-11-25T12:00:00Z"}
-    return {
-        one["kind"]: one
-        for one in preflight_manifests(with_bucket(parse_job(raw), settings.profiles), settings)
-    }
+    return raw
+
+
+def manifests(settings):
+    job = with_bucket(
+        parse_job(stored(preflight_job("default", "ns", settings))), settings.profiles
+    )
+    return {one["kind"]: one for one in preflight_manifests(job, settings)}
 
 
 def test_the_pod_has_the_policy_and_identity_of_a_coordinator():
@@ -135,7 +146,8 @@ def test_everything_is_deleted_with_the_job():
 
 
 def test_a_problem_names_the_value_to_set():
-    results = list(_results({"policy": "open", "dns": "no answer", "volume": ""}, "gpu"))
+    problems = {"policy": "open", "dns": "no answer", "volume": ""}
+    results = [judge(check, problem, "gpu") for check, problem in problems.items()]
     assert [result.level for result in results] == ["warning", "error", "ok"]
     assert (
         results[1].text
@@ -150,6 +162,7 @@ class Api:
 
     def __init__(self, **states):
         self.states, self.jobs = states, {}
+        self.claim_events = []
 
     async def list_all(self, _kind, _namespace):
         return ApiResponse(200, {"items": [operator(READY)]})
@@ -177,6 +190,9 @@ class Api:
     async def list_warnings(self, _namespace, _uid):
         return ApiResponse(200, {"items": []})
 
+    async def list_events(self, _namespace, _uid, _fields):
+        return ApiResponse(200, {"items": self.claim_events})
+
     async def delete(self, _kind, _namespace, name, _uid):
         del self.jobs[name]
 
@@ -200,15 +216,25 @@ NO_NODE = {
 }
 
 
+@pytest.fixture(autouse=True)
+def _without_pauses(monkeypatch):
+    monkeypatch.setattr("fedcore_operator.runtime.installation_check.results._POLL_SECONDS", 0)
+
+
 @pytest.fixture
 def check(monkeypatch):
     """Return a function that runs the test with pods in the given states, and returns the results
     about profiles.
     """
-    monkeypatch.setattr("fedcore_operator.runtime.installation_check._POLL_SECONDS", 0)
 
-    def run(**states):
+    async def skip_job(self, **_):
+        self._report(CheckResult("ok", "job"))
+
+    monkeypatch.setattr(job_check.JobCheck, "run", skip_job)
+
+    def run(claim_events=(), **states):
         api, results = Api(**states), []
+        api.claim_events = list(claim_events)
         settings = make_settings(
             **{name: {"namespaces": ["*"]} for name in states if name != "default"}
         )
@@ -220,7 +246,8 @@ def check(monkeypatch):
 
 
 def test_a_profile_that_waits_says_why_and_does_not_hold_up_the_others(check):
-    note, quick, slow = check(slow=[NO_NODE, NO_NODE, NO_NODE, PASSED], default=[PASSED])
+    note, quick, job, slow = check(slow=[NO_NODE] * 5 + [PASSED], default=[PASSED])
+    assert job.text == "profile default in namespace default: job", "and none with another profile"
     assert (note.level, "Unschedulable: no node" in note.text, "nodeSelector" in note.text) == (
         "waiting",
         True,
@@ -244,6 +271,7 @@ def test_a_profile_that_waits_says_why_and_does_not_hold_up_the_others(check):
             "env",
             id="no key",
         ),
+        pytest.param("ErrImagePull", "registry.example.com/x:1: not found", "image", id="no image"),
         pytest.param("InvalidImageName", "invalid reference format", "image", id="no valid image"),
         pytest.param(
             "ErrImageNeverPull", "not present", "image", id="an image that may not be pulled"
@@ -265,7 +293,7 @@ def test_a_cause_that_waiting_cannot_fix_ends_the_test_at_once(check, reason, me
 )
 def test_a_cause_that_may_pass_is_waited_for(check, reason, message):
     states = [waiting("ContainerCreating", ""), waiting(reason, message), PASSED]
-    assert [result.level for result in check(default=states)] == ["waiting", "ok"]
+    assert [result.level for result in check(default=states)] == ["waiting", "ok", "ok"]
 
 
 def test_a_container_that_completes_before_its_pod_is_no_problem(check):
@@ -275,4 +303,101 @@ def test_a_container_that_completes_before_its_pod_is_no_problem(check):
             {"state": {"terminated": {"reason": "Completed", "message": '{"dns": ""}'}}}
         ],
     }
-    assert [result.level for result in check(default=[ending, PASSED])] == ["ok"]
+    assert [result.level for result in check(default=[ending, PASSED])] == ["ok", "ok"]
+
+
+def test_a_cluster_without_a_default_storage_class_ends_the_test_at_once(check):
+    (result,) = check(default=[NO_NODE], claim_events=[{"reason": "FailedBinding"}])
+    assert result.level == "error"
+    assert (
+        "no default StorageClass; set profiles.default.checkpointVolume.storageClass" in result.text
+    )
+
+
+def test_the_job_needs_no_large_image_and_is_allowed_by_the_strictest_settings():
+    limits = {"templates": "none", "allowed_images": (), "projects": "never"}
+    settings = make_settings().model_copy(update=limits)
+    job = parse_job(stored(acceptance_job("ns", settings)))
+    assert job.spec.workers.image == settings.profiles["default"].coordinator.image
+    assert forbidden_fields(job, settings) == []
+
+
+def test_the_job_leaves_nothing_in_a_bucket():
+    settings = make_settings({"bucket": "s3://bucket"})
+    job = with_bucket(parse_job(stored(acceptance_job("ns", settings))), settings.profiles)
+    assert job.spec.coordinator.checkpoint.url is None
+
+
+STARTED = {"coordinator": {"ready": True, "podName": "coordinator"}, "workers": {"ready": 2}}
+
+
+class JobApi:
+    """An API server whose job goes through the given statuses, and stays in the last one."""
+
+    def __init__(self, *statuses):
+        self.raw = stored(acceptance_job("ns", make_settings()))
+        self.statuses = list(statuses)
+
+    async def get_job(self, _namespace, _name):
+        status = self.statuses.pop(0) if len(self.statuses) > 1 else self.statuses[0]
+        return ApiResponse(200, {**self.raw, "status": status})
+
+    async def get(self, _pod):
+        return ApiResponse(200, {"status": {"podIP": "127.0.0.1"}})
+
+
+def failed_job_check(*statuses):
+    """Return the results of a check that must fail, and its error."""
+    api, results = JobApi(*statuses), []
+    with pytest.raises(CheckError) as raised:
+        asyncio.run(
+            job_check.JobCheck(api, parse_job(api.raw), results.append).run(monitored=False)
+        )
+    return results, str(raised.value)
+
+
+def test_workers_without_a_node_are_reported_once_with_the_values_to_check():
+    problem = {"reason": "Unschedulable", "role": "worker", "indexes": "0", "message": "no node"}
+    pending = {"problems": [problem]}
+    failed = {"phase": "Failed", "reason": "StartupDeadlineExceeded", **pending}
+
+    (note,), error = failed_job_check(pending, pending, failed)
+
+    assert note.level == "waiting"
+    assert note.text.startswith("Unschedulable: worker-0: no node; ")
+    assert note.text.endswith("profiles.default.workers")
+    assert "StartupDeadlineExceeded" in error
+    assert note.text in error
+
+
+def test_a_coordinator_that_cannot_be_reached_is_named(monkeypatch):
+    monkeypatch.setattr(job_check, "METRICS_PORT", free_port())
+    monkeypatch.setattr(job_check, "_ROUND_SECONDS", 0)
+    _, error = failed_job_check(STARTED)
+    assert "of the coordinator is blocked (refused)" in error
+
+
+@pytest.mark.slow
+def test_a_scrape_is_seen_only_once_it_has_happened(tmp_path, monkeypatch):
+    async def steps():
+        async with aiohttp.ClientSession() as session:
+            checks = (job_check._check_prometheus, job_check._check_metrics)
+            return [await check(session, "127.0.0.1") for check in (*checks, checks[0])]
+
+    coordinator = start_coordinator(tmp_path)
+    monkeypatch.setattr(job_check, "METRICS_PORT", coordinator.metrics_port)
+    monkeypatch.setattr(job_check, "_SCRAPE_SECONDS", 0)
+    try:
+        before, metrics, after = asyncio.run(steps())
+    finally:
+        stop_coordinator(coordinator)
+
+    assert (before.level, "monitoring.from" in before.text) == ("error", True)
+    assert metrics == CheckResult("error", "metrics: fedcore_rounds_total is 0, not 1")
+    assert after.level == "ok"
+
+
+@pytest.mark.parametrize(("value", "level"), [("21", "ok"), ("18", "error")])
+def test_the_model_must_be_the_weighted_mean(value, level):
+    result = {"reason": "Completed", "metrics": [{"name": "total", "value": value}]}
+    assert job_check._check_result(Status(result=result)).level == level
