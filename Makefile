@@ -32,13 +32,15 @@ IN_TURN := --no-print-directory --jobs=1 --keep-going
 INSTALL := $(BIN)/uv pip install --quiet --compile-bytecode --constraint requirements.lock --editable
 FLOWER_INSTALL := $(BIN)/uv pip install --quiet --compile-bytecode --python $(FLOWER) --constraint $(FLOWER)/constraints.txt
 PROGRESS := $(subst --quiet ,,$(INSTALL))
+IMAGE_OPTIONS = $(if $(BUILDER),--builder $(BUILDER)) $(if $(BASE_IMAGE),--base-image $(BASE_IMAGE)) $(if $(TORCH_FROM),--torch-from $(TORCH_FROM)) $(if $(PLAIN_HTTP),--plain-http) $(IMAGES)
+RELEASE_STEP = PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m hack.release.$(1) --registry $(or $(REGISTRY),$(error set REGISTRY, as in ghcr.io/OWNER/REPOSITORY))
 export UV_LINK_MODE ?= copy
 export VIRTUAL_ENV := $(CURDIR)/$(VENV)
 
 # What a user needs. `make help` lists these first, in this order.
 FOR_USERS := run numpy demo demo-down images test
 
-.PHONY: help run numpy demo demo-down bench test test-all lane-fast lane-installations lane-processes lane-cluster sample shards list-shards examples devices flower e2e cluster cluster-down programs images lint types imports format cli crd events golden metrics dashboards docs docs-serve lock release clean optional bytecode dashboards-pictures report-pictures study-report heart-against-r console-pictures
+.PHONY: help run numpy demo demo-down bench test test-all lane-fast lane-installations lane-processes lane-cluster sample shards list-shards examples devices flower e2e cluster cluster-down programs images lint types imports format cli crd events golden metrics dashboards docs docs-serve lock release publish clean optional bytecode dashboards-pictures report-pictures study-report heart-against-r console-pictures
 
 help: ## Show the targets
 	@awk -F ':.*## ' -v first='$(FOR_USERS)' ' \
@@ -162,7 +164,7 @@ programs: $(VENV)/.base ## Prepare the programs and images for the test cluster;
 	$(BIN)/python -m tests.cluster build
 
 images: ## Build the images with buildah, Podman or Docker (BUILDER=...); REGISTRY=... PUSH=1 pushes them; TAG, BASE_IMAGE, TORCH_FROM, IMAGES change what is built
-	$(PYTHON) images/build.py $(if $(BUILDER),--builder $(BUILDER)) $(if $(REGISTRY),--registry $(REGISTRY)) $(if $(TAG),--tag $(TAG)) $(if $(BASE_IMAGE),--base-image $(BASE_IMAGE)) $(if $(TORCH_FROM),--torch-from $(TORCH_FROM)) $(if $(PUSH),--push) $(if $(PUSH)$(VALUES),--values $(or $(VALUES),build/images.yaml)) $(if $(PLAIN_HTTP),--plain-http) $(IMAGES)
+	$(PYTHON) images/build.py $(if $(REGISTRY),--registry $(REGISTRY)) $(if $(TAG),--tag $(TAG)) $(if $(PUSH),--push) $(if $(PUSH)$(VALUES),--values $(or $(VALUES),build/images.yaml)) $(IMAGE_OPTIONS)
 
 optional: ## Install optional programs for some tests, with apt
 	@tests/install_programs.sh
@@ -236,8 +238,11 @@ lock: $(BIN)/uv ## Update requirements.lock and images/runtime.lock
 	$(BIN)/uv pip compile pyproject.toml $(TEMPLATES) tests/examples/requirements.txt --universal --extra $(EXTRAS) --group dev --group images --group release --generate-hashes --no-header --no-emit-index-url --quiet --upgrade -o requirements.lock
 	$(BIN)/uv pip compile images/runtime.in --universal --python-version 3.11 --no-deps --generate-hashes --no-header --no-annotate --no-emit-index-url --quiet --upgrade -o images/runtime.lock
 
-release: $(VENV)/.base ## Build packages, charts, the kubectl plugin and images into dist/ (docs/development/publishing.md); OPTIONS="--without images"
-	PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python hack/release/build.py $(OPTIONS)
+release: $(VENV)/.base ## Push the images to REGISTRY, and build packages, charts and the kubectl plugin into dist/ (docs/development/publishing.md)
+	$(call RELEASE_STEP,build) --repository-url $(or $(REPOSITORY_URL),$(error set REPOSITORY_URL to the repository on GitHub)) $(if $(GIT_TAG),--git-tag $(GIT_TAG)) -- $(IMAGE_OPTIONS)
+
+publish: $(VENV)/.base ## Push the charts in dist/ to REGISTRY, and upload its packages to PyPI
+	$(call RELEASE_STEP,publish) $(if $(PLAIN_HTTP),--plain-http)
 
 clean: ## Remove build outputs and caches
 	rm -rf build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache

@@ -31,6 +31,10 @@ import tomllib
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
 
 ROOT = Path(__file__).resolve().parent.parent
 _VERSIONS = runpy.run_path(str(ROOT / "fedcore/version.py"))
@@ -285,11 +289,16 @@ def package_list_path(reference: str) -> Path:
     return ROOT / "build" / f"{reference.rpartition('/')[2].replace(':', '-')}.cdx.json"
 
 
+def chart_image(name: str, built: Collection[str]) -> str | None:
+    """Return which of the built images takes a place of `CHART_VALUES`, if any does."""
+    return next((one for one in (name, f"{name}-numpy") if one in built), None)
+
+
 def chart_values(versions: dict[str, dict[str, str]], registry: str) -> dict[str, object]:
     """Return values for the chart. ``versions`` has the ``digest`` or ``tag`` of each image."""
     values: dict[str, object] = {}
     for name, (*parents, last) in CHART_VALUES.items():
-        built = next((one for one in (name, f"{name}-numpy") if one in versions), None)
+        built = chart_image(name, versions)
         if built is None:
             continue
         section = values

@@ -37,7 +37,7 @@ def test_their_make_targets_exist():
     existing = set(re.findall(r"^([\w-]+):", (REPOSITORY / "Makefile").read_text(), re.MULTILINE))
     existing |= {f"shard-{shard.name}" for shard in SHARDS}
     slower_lanes = {f"lane-{lane.name}" for lane in LANES[1:]}
-    others = {"test", "sample", "list-shards", "docs", "release", "lint"}
+    others = {"test", "sample", "list-shards", "docs", "release", "publish", "lint"}
     assert slower_lanes | others <= called <= existing
 
 

@@ -1,4 +1,4 @@
-# Builds a tagged version and creates a draft release. A maintainer publishes it: docs/development/publishing.md.
+# Publishes a tagged version: docs/development/publishing.md.
 name: Release
 
 on:
@@ -12,12 +12,13 @@ jobs:
   tests:
     uses: ./.github/workflows/weekly.yaml
 
-  draft:
+  publish:
     needs: tests
-    runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    runs-on: ubuntu-24.04 # has buildah, Helm and gh
+    timeout-minutes: 180
     permissions:
       contents: write
+      packages: write
     steps:
       - uses: actions/checkout@v5
         with:
@@ -25,10 +26,19 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
-      - name: Check that the tag matches the version
-        run: test "$GITHUB_REF_NAME" = "v$(python -c 'from fedcore.version import RELEASE; print(RELEASE)')"
-      # Images belong in a registry, and GitHub limits a release asset to 2 GiB.
-      - run: make release OPTIONS="--without images --downloads $GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME"
-      - run: gh release create "$GITHUB_REF_NAME" dist/* --draft --verify-tag --notes-file CHANGELOG.md
+      - name: Make room for the image with PyTorch
+        run: sudo rm -rf /usr/local/lib/android /usr/local/.ghcup /usr/share/dotnet /usr/share/swift
+      - name: Log in to the repository's registry, whose names are in lower case
+        env:
+          TOKEN: ${{ github.token }}
+        run: |
+          echo "REGISTRY=ghcr.io/${GITHUB_REPOSITORY,,}" >> "$GITHUB_ENV"
+          buildah login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<< "$TOKEN"
+          helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<< "$TOKEN"
+      - run: make release BUILDER=buildah REPOSITORY_URL="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" GIT_TAG="$GITHUB_REF_NAME"
+      - run: make publish
+        env:
+          UV_PUBLISH_TOKEN: ${{ secrets.PYPI_TOKEN }}
+      - run: gh release create "$GITHUB_REF_NAME" dist/* --verify-tag --notes-file dist/NOTES.md
         env:
           GH_TOKEN: ${{ github.token }}

@@ -1,42 +1,35 @@
-"""Build everything that a release consists of into dist/ (`make release`).
-docs/development/publishing.md tells how to publish it.
+"""Push the images of a release, and build its other files into dist/ (`make release`).
 
-    python hack/release/build.py [--downloads URL] [--without PART ...]
+    python -m hack.release.build --registry REGISTRY --repository-url URL [--git-tag TAG]
                                  [-- OPTIONS OF images/build.py]
 
-======== ===================================================================================
-packages wheels and source distributions of the core and of its studies
-charts   the helm charts, as `helm push` takes them
-plugin   `kubectl fedjob` as a program that needs no Python, and its manifest for krew
-images   an OCI archive for each image, with the list of its Python packages (CycloneDX)
-======== ===================================================================================
-
-SHA256SUMS has the checksums of all files.
+dist/ gets the wheels and source distributions, the charts with the digests of the images,
+`kubectl fedjob` as a program that needs no Python, the Python packages of each image (CycloneDX),
+and the release's notes. SHA256SUMS has the checksums of all these files.
 """
 
 from __future__ import annotations
 
 import argparse
+import functools
 import hashlib
+import json
+import operator
 import os
 import platform
 import shutil
-import subprocess
 import sys
 import tarfile
 import tempfile
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT))
+from hack.release.commands import DIST, LOCK, ROOT, ReleaseError, require_programs, run
+from hack.release.staging import Destination, git_tag, release_notes, stage
+from images.build import CHART_VALUES, IMAGES, chart_image, package_list_path, version
 
-from images.build import IMAGES, version  # noqa: E402 - the path comes first
-
-DIST = ROOT / "dist"
-STUDIES = ROOT / "studies"
-LOCK = f"--constraint={ROOT / 'requirements.lock'}"
-PARTS = ("packages", "charts", "plugin", "images")
 ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
+_BUILD_TIME = "1767225600"
+"""Time of the files in the packages: the start of 2026, in seconds since 1970."""
 KREW = """\
 apiVersion: krew.googlecontainertools.github.com/v1alpha2
 kind: Plugin
@@ -55,51 +48,67 @@ spec:
 """  # noqa: E501
 
 
-def build_packages() -> None:
+def push_images(registry: str, options: list[str]) -> dict[str, str]:
+    """Build and push the images, and return ``TAG@DIGEST`` for each that a chart can name."""
+    with tempfile.TemporaryDirectory() as folder:
+        values_file = Path(folder) / "values.json"
+        push = [f"--registry={registry}", "--push", f"--values={values_file}"]
+        run(sys.executable, ROOT / "images/build.py", *push, *options)
+        values = json.loads(values_file.read_text(encoding="utf-8"))
+
+    built = [option for option in options if option in IMAGES] or list(IMAGES)
+    for name in built:
+        if IMAGES[name].has_python:
+            shutil.copy(package_list_path(IMAGES[name].reference(registry, version())), DIST)
+
+    tags = {}
+    for name, path in CHART_VALUES.items():
+        variant = chart_image(name, built)
+        if variant is not None:
+            digest = functools.reduce(operator.getitem, path, values)["digest"]
+            tag = IMAGES[variant].reference(registry, version()).rpartition(":")[2]
+            tags[f"fedcore-{name}"] = f"{tag}@{digest}"
+    return tags
+
+
+def build_packages(source: Path) -> None:
     """Build a wheel and a source distribution of the core, and of its studies."""
     os.environ["FEDCORE_RELEASE"] = "1"  # PyPI refuses local versions
-    for source in (ROOT, STUDIES):
-        _run("uv", "build", "--quiet", "--out-dir", DIST, source)
+    # A second attempt must build the same bytes, since an index lets no file be replaced.
+    os.environ.setdefault("SOURCE_DATE_EPOCH", _BUILD_TIME)
+    for package in (source, source / "studies"):
+        run("uv", "build", "--quiet", "--out-dir", DIST, package)
     (DIST / ".gitignore").unlink(missing_ok=True)
+
     # PyPI accepts only Linux wheels whose tag names the C library that they need.
+    auditwheel = ["uv", "tool", "run", "--quiet", LOCK, "--with=patchelf", "auditwheel"]
     for wheel in list(DIST.glob("*-linux_*.whl")):
-        _run(
-            "uv",
-            "tool",
-            "run",
-            "--quiet",
-            LOCK,
-            "--with=patchelf",
-            "auditwheel",
-            "repair",
-            f"--wheel-dir={DIST}",
-            wheel,
-        )
+        run(*auditwheel, "repair", f"--wheel-dir={DIST}", wheel)
         wheel.unlink()
 
 
-def build_charts() -> None:
+def build_charts(source: Path) -> None:
     """Package all charts."""
-    for chart in sorted(ROOT.glob("charts/*/Chart.yaml")):
-        _run("helm", "package", chart.parent, "--destination", DIST)
+    for chart in sorted(source.glob("charts/*/Chart.yaml")):
+        run("helm", "package", chart.parent, "--destination", DIST)
 
 
-def build_plugin(downloads: str) -> None:
+def build_plugin(source: Path, downloads: str) -> None:
     """Freeze `kubectl fedjob`, and write its manifest."""
     name = f"kubectl-fedjob-{version()}-linux-{ARCHITECTURE}.tar.gz"
     with tempfile.TemporaryDirectory() as folder:
         # An environment of its own, because PyInstaller packs all that it finds.
         python = Path(folder) / "environment/bin/python"
-        _run("uv", "venv", "--quiet", f"--python={sys.executable}", python.parents[1])
-        _run(
+        run("uv", "venv", "--quiet", f"--python={sys.executable}", python.parents[1])
+        run(
             "uv",
             "pip",
             "install",
             "--quiet",
             f"--python={python}",
             LOCK,
-            f"{ROOT}[report,s3]",
-            STUDIES,
+            f"{source}[report,s3]",
+            source / "studies",
             "pyinstaller",
         )
         script = Path(folder) / "kubectl-fedjob.py"
@@ -116,84 +125,44 @@ def build_plugin(downloads: str) -> None:
             "--noconfirm",
         ]
         places = [f"--{option}path={folder}/{option}" for option in ("dist", "work", "spec")]
-        _run(python, "-m", "PyInstaller", *options, *places, script)
+        run(python, "-m", "PyInstaller", *options, *places, script)
         # Krew cannot unpack symbolic links.
         with tarfile.open(DIST / name, "w:gz", dereference=True) as archive:
             for path in sorted(Path(folder, "dist/kubectl-fedjob").iterdir()):
                 archive.add(path, path.name)
-            archive.add(ROOT / "LICENSE", "LICENSE")
-    checksum = hashlib.sha256((DIST / name).read_bytes()).hexdigest()
+            archive.add(source / "LICENSE", "LICENSE")
     manifest = KREW.format(
         version=version(),
         architecture=ARCHITECTURE,
         downloads=downloads,
         archive=name,
-        sha256=checksum,
+        sha256=_checksum(DIST / name),
     )
     (DIST / "fedjob.yaml").write_text(manifest, encoding="utf-8")
 
 
-def build_images(options: list[str]) -> None:
-    """Build the images, and export them."""
-    _run(sys.executable, ROOT / "images/build.py", *options)
-    for name in [option for option in options if option in IMAGES] or IMAGES:
-        reference = IMAGES[name].reference("localhost", version())
-        file = reference.rpartition("/")[2].replace(":", "-")
-        _run("buildah", "push", "--quiet", reference, f"oci-archive:{DIST}/{file}.tar:{reference}")
-        if IMAGES[name].has_python:
-            shutil.copy(ROOT / f"build/{file}.cdx.json", DIST)
-
-
-def main() -> int:
-    """Build the release and return the exit code."""
-    parser = argparse.ArgumentParser(
-        description=__doc__,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        usage=argparse.SUPPRESS,
-    )
-    parser.add_argument(
-        "--downloads",
-        default="https://example.org/fedcore",
-        help="where the archive of the plugin will be",
-    )
-    parser.add_argument(
-        "--without", nargs="+", default=[], choices=PARTS, help="leave something out"
-    )
-    parser.add_argument(
-        "images",
-        nargs="*",
-        metavar="OPTION",
-        help="after --: options of images/build.py, and names of images",
-    )
-    arguments = parser.parse_args()
-    parts = [part for part in PARTS if part not in arguments.without]
-    needed = {"packages": "uv", "charts": "helm", "images": "buildah"}
-    if missing := [
-        program for part, program in needed.items() if part in parts and not shutil.which(program)
-    ]:
-        print(f"not installed: {', '.join(missing)}", file=sys.stderr)
-        return 1
+def build_release(destination: Destination, image_options: list[str]) -> None:
+    """Push the images, and fill dist/."""
+    require_programs("git", "helm", "uv")
+    notes = release_notes(destination)
     shutil.rmtree(DIST, ignore_errors=True)
     DIST.mkdir()
-    build = {
-        "packages": build_packages,
-        "charts": build_charts,
-        "plugin": lambda: build_plugin(arguments.downloads.rstrip("/")),
-        "images": lambda: build_images(arguments.images),
-    }
-    try:
-        for part in parts:
-            build[part]()
-    except subprocess.CalledProcessError as error:
-        print(f"`{' '.join(map(str, error.cmd))}` ended with {error.returncode}", file=sys.stderr)
-        return 1
+
+    image_tags = push_images(destination.registry, image_options)
+    with tempfile.TemporaryDirectory() as folder:
+        source = Path(folder)
+        stage(source, destination, image_tags)
+        build_packages(source)
+        build_charts(source)
+        build_plugin(source, destination.downloads_url)
+    (DIST / "NOTES.md").write_text(notes, encoding="utf-8")
+
+    # This file is written last, so `make publish` knows that dist/ is complete.
     files = sorted(DIST.iterdir())
     sums = "".join(f"{_checksum(path)}  {path.name}\n" for path in files)
     (DIST / "SHA256SUMS").write_text(sums, encoding="utf-8")
-    print(
-        "".join(f"dist/{path.name}  {path.stat().st_size / 1e6:.1f} MB\n" for path in files), end=""
-    )
-    return 0
+    for path in files:
+        print(f"dist/{path.name}  {path.stat().st_size / 1e6:.1f} MB")
 
 
 def _checksum(path: Path) -> str:
@@ -201,9 +170,33 @@ def _checksum(path: Path) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-def _run(*command: str | Path) -> None:
-    subprocess.run(list(map(str, command)), check=True, stdout=subprocess.DEVNULL)
+def main(arguments: list[str]) -> int:
+    """Build the release and return the exit code."""
+    parser = argparse.ArgumentParser(
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        usage=argparse.SUPPRESS,
+    )
+    parser.add_argument("--registry", required=True, help="prefix of the images")
+    parser.add_argument("--repository-url", required=True, help="the repository on GitHub")
+    parser.add_argument("--git-tag", default=git_tag(), help="it must be %(default)s")
+    parser.add_argument(
+        "image_options",
+        nargs="*",
+        metavar="OPTION",
+        help="after --: options of images/build.py, and names of images",
+    )
+    options = parser.parse_args(arguments)
+    if options.git_tag != git_tag():
+        parser.error(f"the tag is {options.git_tag}, but fedcore/version.py has {version()}")
+    destination = Destination(options.registry, options.repository_url.rstrip("/"))
+    try:
+        build_release(destination, options.image_options)
+    except ReleaseError as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 1
+    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(sys.argv[1:]))

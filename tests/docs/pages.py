@@ -25,6 +25,8 @@ _OUTSIDE = (
     "CONTRIBUTING.md",
     "CHANGELOG.md",
     "SECURITY.md",
+    "charts/fedcore/README.md",
+    "charts/fedcore-site/README.md",
     "examples/machines/README.md",
     "examples/ruby/README.md",
     "operator/fedcore_operator/README.md",

@@ -1,0 +1,1 @@
+"""`make release` and `make publish`; see docs/development/publishing.md."""
