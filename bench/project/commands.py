@@ -29,7 +29,7 @@ def page(
 
 @app.command()
 def surface() -> None:
-    """Count FedCore's commands, flags, fields and refused pairs of options."""
+    """Count lines, commands, flags, fields, refused pairs of options and words of docs."""
     from bench.project.surface import measure_surface
 
     report(measure_surface())
