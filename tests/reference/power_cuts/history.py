@@ -24,9 +24,9 @@ from fedcore.client.transport.errors import HttpStatusError, TransientError
 from fedcore.tasks import Trained
 from fedcore.worker import gate
 from fedcore.worker.saved_work import state_saver
+from support.volatile_disk import VolatileDisk
 from tests.reference import harness
 from tests.reference.jobs import Faults, Scenario, expand
-from tests.reference.power_cuts.disk import VolatileFolder
 
 WORKERS = 5
 ROUNDS = 3
@@ -146,7 +146,7 @@ class PowerCutHistory:
         self._ticks_left = None
         """Until the victim's next failure. Its requests and syncs count, from its last step on."""
         self._files_after_cut = None
-        self._disk = VolatileFolder(folder / f"state-{VICTIM}")
+        self._disk = VolatileDisk(folder / f"state-{VICTIM}", rng)
         self.scenario = self._draw_scenario(seed)
 
         self.processes = {}
@@ -253,14 +253,14 @@ class PowerCutHistory:
             raise OSError(errno.ENOSPC, "No space left on device")
         process.killed = True
         if failure == "power cut":
-            self._files_after_cut = self._disk.cut_power(self._rng, self._rng.choice([0.5, 1]))
+            self._files_after_cut = self._disk.draw_survivors()
         elif is_sync:
             raise harness.Killed
 
     def start(self, index, process):
         self.processes[index] = process
         if index == VICTIM and self._files_after_cut is not None:
-            self._disk.boot(self._files_after_cut)
+            self._disk.restart_with(self._files_after_cut)
             self._files_after_cut = None
 
     def draw_mishap(self):
@@ -269,7 +269,7 @@ class PowerCutHistory:
 
     def _sync(self, descriptor):
         path = Path(f"/proc/self/fd/{descriptor}").readlink()
-        if path.is_relative_to(self._disk.root):
+        if path.is_relative_to(self._disk.folder):
             self.tick(is_sync=True)
             self._disk.sync(path)
             self.tick()

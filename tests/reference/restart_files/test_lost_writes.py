@@ -15,10 +15,10 @@ import pytest
 from fedcore.coordinator.storage.spool import IncomingUpload, Spool
 from fedcore.engine.state import Stage
 from support.tiers import slow_except
+from support.volatile_disk import VolatileDisk
 from tests.reference import harness, task
 from tests.reference.compare import assert_same_tensors, check
 from tests.reference.jobs import Faults, Scenario, expand
-from tests.reference.restart_files.volatile_disk import VolatileDisk
 
 _MASKED = {"security.secureAggregation.mode": "required", "transport.exactBytes": 400}
 _COMPRESSED = {"transport.compression": True}
@@ -30,6 +30,13 @@ KINDS = {
     "masked and compressed": _MASKED | _COMPRESSED,
 }
 _ROUND_STAGES = {Stage.OPEN, Stage.SUMMING, Stage.CLOSING}
+
+
+def find_open_file(descriptor, folder):
+    """Return the path of a file or directory, or None if it is not in this folder."""
+    status = os.fstat(descriptor)
+    paths = [folder, *folder.rglob("*")]
+    return next((path for path in paths if os.path.samestat(path.stat(), status)), None)
 
 
 class Outages:
@@ -87,9 +94,10 @@ class Outages:
 
     def _sync(self, descriptor):
         is_worker = task.process.get() is not None
-        if not is_worker and self._disk.holds(descriptor):
+        path = None if is_worker else find_open_file(descriptor, self._disk.folder)
+        if path is not None:
             self._pass_moment()
-            self._disk.sync(descriptor)
+            self._disk.sync(path)
 
     def _pass_moment(self):
         api = self._server.api
