@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from statistics import fmean
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -70,9 +70,9 @@ class _Trip:
     update_bytes: int = 0
 
     def accept(self, update: UpdateReceived) -> None:
-        if update.round_trip_s is None:  # it was trained before a restart
+        if update.own_trip_s is None:  # it was trained before a restart
             return
-        self.seconds = max(update.round_trip_s - (update.wait_s or 0.0), 0.0)
+        self.seconds = update.own_trip_s
         self.update_bytes = update.bytes
         # A worker need not report its time, and may have begun to train before this order.
         at_worker = max(self.seconds - self.download_s - self.upload_s, 0.0)
@@ -107,6 +107,18 @@ class _Trip:
         return IdleCause.EVALUATION if self.evaluates else IdleCause.WORKER_DISK
 
 
+@dataclass(slots=True)
+class _ObservedRound:
+    """What the coordinator has seen of the open round. Times are in seconds."""
+
+    trips: dict[str, _Trip] = field(default_factory=dict)
+    """By worker."""
+    own_work: dict[IdleCause, float] = field(default_factory=lambda: defaultdict(float))
+    own_work_while_open: float = 0.0
+    lost_worker: str = ""
+    """The last one that was lost or restarted."""
+
+
 class IdleWatch:
     """Adds up the workers' idle time by cause, over the rounds since the coordinator started.
 
@@ -129,12 +141,7 @@ class IdleWatch:
         self._has_evaluators = spec.workers.evaluators > 0
         self._clock = clock
         self._cpu_clock = cpu_clock
-        # The open round.
-        self._trips: dict[str, _Trip] = {}
-        self._own_work: dict[IdleCause, float] = defaultdict(float)
-        self._own_work_while_open = 0.0
-        self._lost_worker = ""
-        """The last one that was lost or restarted."""
+        self._round = _ObservedRound()
         # All closed rounds.
         self._rounds = 0
         self._seconds = 0.0
@@ -148,22 +155,19 @@ class IdleWatch:
         """Follow the rounds by their events."""
         match event:
             case RoundOpened():
-                self._trips.clear()
-                self._own_work.clear()
-                self._own_work_while_open = 0.0
-                self._lost_worker = ""
+                self._round = _ObservedRound()
             case WorkerLost() | WorkerRegistered(kind="restart"):
-                self._lost_worker = event.worker
+                self._round.lost_worker = event.worker
             case TaskSent():
-                self._trips[event.worker] = _Trip(event.worker, self._clock(), event.evaluate)
-            case UpdateReceived(result=Result.ACCEPTED) if event.worker in self._trips:
-                self._trips[event.worker].accept(event)
+                self._round.trips[event.worker] = _Trip(event.worker, self._clock(), event.evaluate)
+            case UpdateReceived(result=Result.ACCEPTED) if event.worker in self._round.trips:
+                self._round.trips[event.worker].accept(event)
             case RoundClosed() if event.outcome is not Outcome.ABORTED:
                 self._close_round(event)
 
     def add_transfer(self, worker: str, transfer: TransferTime) -> None:
         """Count a request that has moved weights."""
-        trip = self._trips.get(worker)
+        trip = self._round.trips.get(worker)
         if trip is None or trip.seconds is not None:
             return
         if transfer.is_upload:
@@ -174,7 +178,7 @@ class IdleWatch:
 
     def note_progress(self, worker: str, done: float, *, was_queued: bool = False) -> None:
         """Note a heartbeat for the open round, with the fraction of the training that is done."""
-        trip = self._trips.get(worker)
+        trip = self._round.trips.get(worker)
         if trip is None:
             return
         trip.was_queued |= was_queued
@@ -190,27 +194,27 @@ class IdleWatch:
         seconds = self._clock() - began
         # A strategy computes in another process, so its time cannot be told from that of the disk.
         busy = seconds if self._has_strategy else min(self._cpu_clock() - cpu_began, seconds)
-        self._own_work[IdleCause.AGGREGATION] += busy
-        self._own_work[IdleCause.COORDINATOR_DISK] += seconds - busy
+        self._round.own_work[IdleCause.AGGREGATION] += busy
+        self._round.own_work[IdleCause.COORDINATOR_DISK] += seconds - busy
         if is_round_open:
-            self._own_work_while_open += seconds
+            self._round.own_work_while_open += seconds
 
     # -- dividing a round --------------------------------------------------------------------------
 
     def _close_round(self, closed: RoundClosed) -> None:
-        accepted = [trip for trip in self._trips.values() if trip.seconds is not None]
+        accepted = [trip for trip in self._round.trips.values() if trip.seconds is not None]
         if not accepted:
             return
         # 1. The round, up to its new model.
-        collecting_seconds = closed.duration_s - self._own_work_while_open
-        seconds = collecting_seconds + sum(self._own_work.values())
+        collecting_seconds = closed.duration_s - self._round.own_work_while_open
+        seconds = collecting_seconds + sum(self._round.own_work.values())
         mean_training = fmean(trip.train_s for trip in accepted)
         self._rounds += 1
         self._seconds += seconds
         self._idle_seconds += max(seconds - mean_training, 0.0)
 
         # 2. The coordinator's own work.
-        for cause, part in self._own_work.items():
+        for cause, part in self._round.own_work.items():
             self._add(cause, part)
 
         # 3. The slowest round trip. Client-level privacy publishes nothing about single workers,
@@ -226,10 +230,10 @@ class IdleWatch:
 
         # 4. Whoever the round has waited for besides. Other delays get no cause.
         remainder = collecting_seconds - (slowest.seconds or 0.0)
-        if self._lost_worker:
-            self._add(IdleCause.LOST_WORKER, remainder, self._lost_worker)
+        if self._round.lost_worker:
+            self._add(IdleCause.LOST_WORKER, remainder, self._round.lost_worker)
         elif closed.stragglers:
-            late = [trip.worker for trip in self._trips.values() if trip.seconds is None]
+            late = [trip.worker for trip in self._round.trips.values() if trip.seconds is None]
             self._add(IdleCause.SLOW_WORKER, remainder, min(late, default=""))
         elif self._has_evaluators:
             self._add(IdleCause.EVALUATION, remainder)

@@ -463,6 +463,13 @@ class UpdateReceived(Event):
     detail: str | None = None
     """Tensor and value that failed the check."""
 
+    @property
+    def own_trip_s(self) -> float | None:
+        """The round trip without the wait for other workers; None if it is unknown."""
+        if self.round_trip_s is None:
+            return None
+        return max(self.round_trip_s - (self.wait_s or 0.0), 0.0)
+
 
 class UpdateDeclined(Event):
     """A worker declined to train and gave a reason."""

@@ -72,7 +72,7 @@ class WorkerShare:
         self.epochs += update.epochs or 0.0
 
         # Either time may be unknown, or reach back before a restart of the coordinator.
-        trip_seconds = (update.round_trip_s or 0.0) - (update.wait_s or 0.0)
+        trip_seconds = update.own_trip_s or 0.0
         busy_seconds = min(max(trip_seconds, update.train_s or 0.0), round_seconds)
         train_seconds = busy_seconds if update.train_s is None else update.train_s
         train_seconds = min(train_seconds, busy_seconds)
