@@ -18,6 +18,8 @@ from fedcore.integrations.scripts.placement import place_tensor, reduce_placed
 from fedcore.tasks.errors import TaskSetupError
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from fedcore.integrations.scripts.files import ScriptFiles
     from fedcore.tasks.task import Weights
 
@@ -70,30 +72,25 @@ def dump_state(state: object, files: ScriptFiles, latest: LatestArrays | None = 
 
     The line is empty if there are no such arrays. They are also put into ``latest``.
     """
-    pickled, values = _pickle(state)
-    name = files.write_state(_to_arrays(values)) if values else ""
-    if latest is not None:
-        latest.file_name = name
-        latest.values = values
-    return name.encode() + b"\n" + pickled
+    # Writing the file yields its name. To name it first would hash the arrays twice.
+    return _dump(state, latest or LatestArrays(), name_file=files.write_state)
 
 
 def dump_state_without_file(state: object, latest: LatestArrays) -> bytes:
     """Return the same as `dump_state`, but leave the file to `LatestArrays.write`."""
-    pickled, values = _pickle(state)
-    name = name_state(_to_arrays(values)) if values else ""
-    latest.file_name = name
-    latest.values = values
-    latest.is_unwritten = bool(values)
-    return name.encode() + b"\n" + pickled
+    saved = _dump(state, latest, name_file=name_state)
+    latest.is_unwritten = bool(latest.values)
+    return saved
 
 
-def _pickle(state: object) -> tuple[bytes, dict[str, Any]]:
-    """Return the pickle of a state, and the large values that it lacks."""
+def _dump(state: object, latest: LatestArrays, name_file: Callable[[Weights], str]) -> bytes:
+    """Pickle a state without its large values, which go to ``name_file`` and into ``latest``."""
     stream = io.BytesIO()
     pickler = _StatePickler(stream)
     pickler.dump(state)
-    return stream.getvalue(), pickler.values
+    latest.file_name = name_file(_to_arrays(pickler.values)) if pickler.values else ""
+    latest.values = pickler.values
+    return latest.file_name.encode() + b"\n" + stream.getvalue()
 
 
 def load_state(saved: bytes, files: ScriptFiles, latest: LatestArrays | None = None) -> Any:

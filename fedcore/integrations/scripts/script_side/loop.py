@@ -562,7 +562,7 @@ class Loop:
         # A round that ends early gets a higher weight, which would amplify the noise of Opacus.
         can_stop_early = self.schedules.can_skip and not opacus.is_used
         return Description(
-            snapshot=self._snapshot(extra={}, save_state=self.handover.state.save),
+            snapshot=self._snapshot(extra={}, defers_file=False),
             roles=self.model.roles,
             fingerprint=self.model.fingerprint + self.hash_labels(),
             evaluates=self.evaluate is not None,
@@ -618,7 +618,7 @@ class Loop:
 
         # 2. Write the model. The client state is written later, perhaps during the upload.
         snapshot = replace(
-            self._snapshot(extra, save_state=self.handover.state.begin_save),
+            self._snapshot(extra, defers_file=True),
             should_change=names_to_change,
             has_stepped=self.model.has_stepped(),
             whole_epochs=not self.round.stops_within_epochs,
@@ -632,12 +632,12 @@ class Loop:
         release_freed_memory()
         return snapshot
 
-    def _snapshot(self, extra: Weights, save_state: Callable[..., bytes]) -> ScriptSnapshot:
+    def _snapshot(self, extra: Weights, *, defers_file: bool) -> ScriptSnapshot:
         """Write the weights and ``extra`` to the worker's file, and return everything else."""
         digest = self.handover.write_model(extra)
         samples = self.report.samples
         return ScriptSnapshot(
-            state=save_state(is_within_pass=self.position.is_within_epoch),
+            state=self._save_state(defers_file=defers_file),
             digest=digest,
             # The script may have passed a tensor, which the worker could not unpickle.
             samples=None if samples is None else int(samples),
@@ -669,8 +669,9 @@ class Loop:
 
     # -- the loop's own part of the client state ---------------------------------------------------
 
-    def _save_state(self) -> bytes:
-        return self.handover.state.save(is_within_pass=self.position.is_within_epoch)
+    def _save_state(self, *, defers_file: bool = False) -> bytes:
+        is_within_pass = self.position.is_within_epoch
+        return self.handover.state.save(is_within_pass=is_within_pass, defers_file=defers_file)
 
     def state_dict(self) -> _LoopState:
         """Return the position, the samples, and the rules' arrays, of any shape and dtype."""

@@ -118,21 +118,20 @@ class ClientState:
             self._parts.append(_Part(get_generator_states, set_generator_states, _Kind.GENERATOR))
         self._accelerators = torch_accelerators()
 
-    def save(self, *, is_within_pass: bool = False) -> bytes:
+    def save(self, *, is_within_pass: bool = False, defers_file: bool = False) -> bytes:
         """Return the state, whose large arrays are then in a durable file.
 
-        Within a pass, it lacks the positions of the data, which that pass reaches by itself.
+        With ``defers_file``, that file is left to `finish_save`.
+
+        Within a pass, the state lacks the positions of the data, which that pass reaches itself.
         """
         state = self._read(is_within_pass=is_within_pass)
+        if defers_file:
+            return dump_state_without_file(state, self.latest_arrays)
         return dump_state(state, self._files, self.latest_arrays)
 
-    def begin_save(self, *, is_within_pass: bool) -> bytes:
-        """Return the same as `save`, but leave the file to `finish_save`."""
-        state = self._read(is_within_pass=is_within_pass)
-        return dump_state_without_file(state, self.latest_arrays)
-
     def finish_save(self) -> None:
-        """Write the file that `begin_save` has left out, if there is one."""
+        """Write the file that `save` has deferred, if there is one."""
         self.latest_arrays.write(self._files)
 
     def _read(self, *, is_within_pass: bool) -> object:
