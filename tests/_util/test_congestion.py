@@ -6,6 +6,7 @@ import pytest
 
 from fedcore._util import congestion
 from fedcore._util.congestion import LinkState, check_link, prefer_bbr, read_link_state
+from support.programs import leave_out
 
 pytestmark = pytest.mark.linux
 LOSSY = LinkState(
@@ -57,7 +58,7 @@ def test_bbr_is_asked_for_unless_the_peer_is_local_or_it_is_turned_off(sender, m
         try:
             probe.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
         except OSError:
-            pytest.skip("this process may not use BBR")
+            leave_out("this process may not use BBR")
     monkeypatch.delenv("FEDCORE_BBR")
     prefer_bbr(sender)
     assert control_of(sender) == b"bbr"
