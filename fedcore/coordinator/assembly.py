@@ -111,6 +111,9 @@ def build_engine(
     engine_class = EvaluationJob if spec.only_evaluates else Engine
     engine = engine_class(state, protocol, features, now, active_seconds=active_seconds)
     if saved is not None:
+        # A stored sum is newer than the checkpoint, and its workers do not report again.
+        if held is not None:
+            saved = saved.model_copy(update=held.reported)
         state.is_request_outdated = is_request_outdated
         engine.restore(saved, now, lost_seconds, evaluations)
     return engine

@@ -320,7 +320,8 @@ class Runtime:
                 assert upload is not None
                 self.aggregator.add(upload, worker, weight, index)
             case msg.PersistSum(state):
-                holding = self.aggregator.hold(self._with_run_identity(state), self.event_log.sync)
+                stored = self._with_run_identity(state) | {"reported": self.engine.save_reported()}
+                holding = self.aggregator.hold(stored, self.event_log.sync)
                 self._write_in_background(holding, self._report_held_sum)
             case msg.ResumeSum(updates):
                 self._scheme.resume_sum(updates)

@@ -495,6 +495,13 @@ class Engine:
         )
         return saved.to_json() | feature_entries
 
+    def save_reported(self) -> dict[str, Any]:
+        """Return the features' entries to store with a masked sum; see `Feature.save_reported`."""
+        entries: dict[str, Any] = {}
+        for feature in self.dispatcher.features:
+            entries |= feature.save_reported()
+        return entries
+
     def restore_end(self, end: msg.JobEnd) -> None:
         """Take over the end that an earlier coordinator has recorded, before `start`.
 

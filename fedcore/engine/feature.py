@@ -142,6 +142,13 @@ class Feature:
         """
         return {}
 
+    def save_reported(self) -> dict[str, Any]:
+        """Return those entries of `save` that the reports of an open round change.
+
+        They are stored with a masked sum, whose workers do not report again after a restart.
+        """
+        return {}
+
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Restore this feature from the entries that `save` returned."""
 

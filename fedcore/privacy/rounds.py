@@ -129,6 +129,10 @@ class PrivateRounds(Feature):
         """Save the spent budget."""
         return {**self.summary(), "charged_rounds": dict(self._charged_rounds)}
 
+    def save_reported(self) -> dict[str, Any]:
+        """Return all entries, since they come from reports."""
+        return self.save()
+
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Read the spent budget."""
         self.epsilon = saved.get("epsilon")

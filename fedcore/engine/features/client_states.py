@@ -47,6 +47,10 @@ class ClientStates(Feature):
             return {}
         return {"state_since": {str(index): number for index, number in self._first_rounds.items()}}
 
+    def save_reported(self) -> dict[str, Any]:
+        """Return all entries, since they come from reports."""
+        return self.save()
+
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Restore the first round with a client state for each worker."""
         first_rounds = saved.get("state_since", {})

@@ -6,7 +6,7 @@ events, storing the sum, and handing the unmasked metrics to the round.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from pydantic import BaseModel
 
@@ -62,6 +62,8 @@ class HeldSum(BaseModel):
     rollbacks: int = 0
     code: str | None = None
     """The code that has computed the updates. It is added when the sum is stored."""
+    reported: dict[str, Any] = {}
+    """The result of `Engine.save_reported`, which is added then too."""
 
 
 class _MaskedUpload(NamedTuple):

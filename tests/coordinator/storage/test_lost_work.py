@@ -123,13 +123,31 @@ def test_sites_repeat_a_secure_round_only_after_their_approval(tmp_path, capfd):
     assert run(tmp_path, options, Faults(approved_rollback="1:2")).summary["rounds_completed"] == 3
 
 
+def fail_with_a_stored_sum(folder, options):
+    """Run a masked job that ends after it has stored the sum of round 1."""
+    with patch.object(Aggregator, "_reduce_and_commit", side_effect=OSError("the disk is full")):
+        assert run(folder, options).summary["reason"] == "CheckpointFailed"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "field"),
+    [
+        pytest.param({}, "workers_with_state", id="client states"),
+        pytest.param({"privacy.unit": "record", "privacy.epsilon": 8}, "epsilon", id="budget"),
+    ],
+)
+def test_a_stored_masked_sum_keeps_what_its_workers_have_reported(tmp_path, options, field):
+    options = SECURE | options | {"rounds": 1}
+    fail_with_a_stored_sum(tmp_path / "parts", options)
+    continued = run(tmp_path / "parts", options)
+    whole = run(tmp_path / "whole", options)
+    assert continued.summary.get(field) == whole.summary[field]
+
+
 @pytest.mark.slow
 def test_a_damaged_masked_sum_is_not_unmasked(tmp_path):
-    def fail(*_):
-        raise OSError("the disk is full")
-
-    with patch.object(Aggregator, "_reduce_and_commit", fail):
-        assert run(tmp_path / "parts", SECURE).summary["reason"] == "CheckpointFailed"
+    fail_with_a_stored_sum(tmp_path / "parts", SECURE)
     flip(tmp_path / "parts/run/masked-sum/words")
     continued = run(tmp_path / "parts", SECURE)
     assert "masked sum" in continued.summary["rollbacks"][0]["problem"]
