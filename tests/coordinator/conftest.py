@@ -41,7 +41,7 @@ def weights(value=0.0, values=1000):
 
 
 def body(data, optimizer=None):
-    """What `CheckpointStore.create` takes: writes the bytes in two pieces, and those of the
+    """What `CheckpointStore.commit` takes: writes the bytes in two pieces, and those of the
     algorithm's state if there are any.
     """
 

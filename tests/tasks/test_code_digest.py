@@ -1,6 +1,4 @@
-"""Which files identify a project's code. tests/studies/federation/site/test_same_code.py compares
-the ways to install it.
-"""
+"""Which files identify a project's code."""
 
 import site
 

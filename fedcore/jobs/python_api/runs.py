@@ -114,7 +114,8 @@ def run(
     seed : int, optional
         Random seed.
     parameters : mapping, optional
-        Parameters of the task. It receives them as strings.
+        Parameters of the task: numbers, booleans, strings, or lists of these. It receives them as
+        text, which `fedcore.tasks.parse_parameters` converts.
     simulate : bool, default False
         Whether to train the workers as simulated clients, with one process for each core.
     on : {"local", "hub", "kubernetes"}, default "local"
