@@ -72,9 +72,7 @@ class Scrape:
         assert len(ones) <= 1, ones
         return ones[0] if ones else None
 
-    def assert_as_catalogued(
-        self, catalogue: Iterable[MetricDefinition], constant: tuple[str, ...] = ("federatedjob",)
-    ) -> None:
+    def assert_as_catalogued(self, catalogue: Iterable[MetricDefinition]) -> None:
         """Every metric is in the catalogue and the other way round, with its type, help, labels and
         known values.
         """
@@ -90,11 +88,11 @@ class Scrape:
         }
         for name, *pairs in self.samples:
             labels = dict(pairs)
-            assert all(key in labels for key in constant), (name, labels)
+            assert "federatedjob" in labels, (name, labels)
             if name.startswith(PROCESS):
                 continue
             metric = by_series[name]
-            assert set(labels) - set(constant) - {"le"} == set(metric.label_names), (name, labels)
+            assert set(labels) - {"federatedjob", "le"} == set(metric.label_names), (name, labels)
             for label in metric.labels:
                 assert not label.values or labels[label.name] in label.values, (name, labels)
 
