@@ -63,6 +63,7 @@ def test_public_array_functions_document_shape_and_dtype() -> None:
     missing = [
         f"{path}:{function.lineno}: {function.name}"
         for path, source in SOURCES.items()
+        if ARRAY_TYPE.search(source)  # parsing the other files would take most of the time
         for function in undocumented(source)
     ]
     assert not missing, (

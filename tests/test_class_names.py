@@ -1,12 +1,13 @@
 """A class name identifies one class, so that a search or a traceback leads to one definition."""
 
-import ast
+import re
 from collections import defaultdict
 from pathlib import Path
 
 from support.extension import list_sources
 
 REPOSITORY = Path(__file__).parents[1]
+CLASS_NAME = re.compile(r"^ *class (\w+)[(:\[]", re.MULTILINE)
 
 
 def test_class_names_are_unique() -> None:
@@ -15,8 +16,7 @@ def test_class_names_are_unique() -> None:
         file = path.relative_to(REPOSITORY)
         if "templates" in file.parts:  # each template is a project of its own
             continue
-        for node in ast.walk(ast.parse(path.read_text())):
-            if isinstance(node, ast.ClassDef):
-                files[node.name].append(str(file))
+        for name in CLASS_NAME.findall(path.read_text()):
+            files[name].append(str(file))
     assert len(files["Strategy"]) == 1
     assert {name: found for name, found in files.items() if len(found) > 1} == {}

@@ -5,6 +5,7 @@ making: test_site.py.
 
 import posixpath
 import re
+from functools import cache
 from urllib.parse import urlsplit
 
 import pytest
@@ -13,6 +14,13 @@ from tests.cluster.places import REPOSITORY
 from tests.docs.pages import Page, pages
 
 PAGES = {page.path: page for page in pages()}
+
+
+@cache
+def anchors_of(file):
+    path = file.relative_to(REPOSITORY).as_posix()
+    page = PAGES.get(path) or Page(path, file.read_text(encoding="utf-8"))
+    return page.anchors
 
 
 def broken(page):
@@ -27,10 +35,10 @@ def broken(page):
         target = target.resolve()
         if not target.is_relative_to(REPOSITORY) or not target.exists():
             yield link
-        elif parts.fragment and target.suffix == ".md":
-            text = target.read_text(encoding="utf-8")
-            if parts.fragment not in Page(target.relative_to(REPOSITORY).as_posix(), text).anchors:
-                yield link
+            continue
+        names_a_heading = parts.fragment and target.suffix == ".md"
+        if names_a_heading and parts.fragment not in anchors_of(target):
+            yield link
 
 
 @pytest.mark.parametrize("page", PAGES.values(), ids=str)
