@@ -4,6 +4,7 @@ import pytest
 
 from fedcore.protocol.caveats import CaveatKind
 from fedcore.tasks.errors import TaskRefusedError
+from support.tiers import slow_except
 from tests.integrations.scripts.test_batches import Worker
 from tests.reference.scripts.threads import script_threads
 
@@ -99,8 +100,9 @@ def _resume(folder, before, after, observed):
     return worker.accepted[2:]
 
 
-@pytest.mark.parametrize(("setup", "values", "observed", "expected"), _EDITS.values(), ids=_EDITS)
-def test_an_edit_takes_effect(tmp_path, setup, values, observed, expected):
+@pytest.mark.parametrize("edit", slow_except(_EDITS, ["rate with a schedule", "frozen layer"]))
+def test_an_edit_takes_effect(tmp_path, edit):
+    setup, values, observed, expected = _EDITS[edit]
     assert _resume(tmp_path, *map(setup.format, values), observed) == expected
 
 

@@ -46,7 +46,7 @@ torch.manual_seed(torch.distributed.get_rank())
 
 
 @pytest.mark.parametrize("way", ["task", "script"])
-@pytest.mark.parametrize("seed", slow_except(range(20), range(2)))
+@pytest.mark.parametrize("seed", slow_except(range(20), [0]))
 def test_a_random_job(tmp_path, way, seed):
     text, spec, fraction = draw_job(way, seed)
     assert_same_bytes(tmp_path, text, spec, seed, fraction)

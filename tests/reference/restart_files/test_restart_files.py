@@ -260,7 +260,7 @@ def test_files_that_match_each_other_are_not_taken_from_another_run(cut, name, p
     job.assert_right_or_stopped({file: from_another_run(job, file) for file in job.find(pattern)})
 
 
-@pytest.mark.parametrize("damage", [flipped, cut_short])
+@pytest.mark.parametrize("damage", [flipped, pytest.param(cut_short, marks=pytest.mark.slow)])
 def test_the_summary_says_that_its_events_were_damaged(cut, damage):
     job = cut("task")
     played = job.resume({"run/events.jsonl": damage(job, "run/events.jsonl")})
