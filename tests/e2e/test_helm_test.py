@@ -1,6 +1,5 @@
 """``helm test`` passes on a sound installation, and names what is wrong with others."""
 
-import subprocess
 from contextlib import contextmanager
 
 import pytest
@@ -8,6 +7,7 @@ import pytest
 from support.limits import HANG_SECONDS
 from support.waiting import eventually
 from tests.cluster.registry import registry
+from tests.e2e.chart_check import run_helm_test
 from tests.e2e.conftest import CHART
 from tests.e2e.scraping import monitored
 
@@ -17,28 +17,21 @@ PREFIX = "profile default in namespace default: "
 DEFAULT_CLASS = "storageclass.kubernetes.io/is-default-class"
 
 
-def run_helm_test(operator):
-    """Return whether ``helm test`` passes, and its lines by level."""
+def results_of(operator, level, **options):
+    """Return whether ``helm test`` passes, and its results of a level. It must leave nothing."""
     cluster = operator.cluster
-    release = [operator.release, f"--namespace={operator.namespace}"]
-    command = [cluster.helm_program, "test", *release, "--logs", f"--timeout={HANG_SECONDS}s"]
-    done = subprocess.run(command, env=cluster.environment(), capture_output=True, text=True)
-    print(done.stdout, done.stderr)
-    lines = {"ok": [], "waiting": [], "warning": [], "error": []}
-    for line in done.stdout.splitlines():
-        level, _, text = line.partition(": ")
-        if level in lines:
-            lines[level].append(text.removeprefix(PREFIX))
+    tested = run_helm_test(cluster, operator.namespace, **options)
+    print(tested.output)
     eventually(
         lambda: not cluster.get("fj,pods,pvc", "--namespace=default")["items"], "the clean-up"
     )
-    return done.returncode == 0, lines
+    assert tested.lines("warning") == []
+    return tested.passed, [line.removeprefix(PREFIX) for line in tested.lines(level)]
 
 
-def error_of_helm_test(operator):
-    passed, lines = run_helm_test(operator)
+def error_of_helm_test(operator, **options):
+    passed, (error,) = results_of(operator, "error", **options)
     assert not passed
-    (error,) = lines["error"]
     return error
 
 
@@ -57,10 +50,10 @@ def with_values(operator, *values):
 def test_a_job_runs_without_the_workers_image_and_survives_a_deleted_worker(operator):
     """With the chart's default for ``dns``, though the DNS of the test cluster is not a pod."""
     with with_values(operator, "--set=profiles.default.workers.image.tag=too-large"):
-        passed, lines = run_helm_test(operator)
+        passed, lines = results_of(operator, "ok")
 
     assert passed
-    assert lines["ok"][1:] == [
+    assert lines[1:] == [
         "the operator is ready",
         "its network policy is enforced",
         "DNS resolves the names of Services",
@@ -69,7 +62,6 @@ def test_a_job_runs_without_the_workers_image_and_survives_a_deleted_worker(oper
         "the job's metrics can be read, and count its first round",
         "a deleted worker was replaced, and the job's model is right",
     ]
-    assert lines["warning"] == []
 
 
 def test_an_image_that_the_registry_lacks(operator, local_cluster, tmp_path):
@@ -79,7 +71,7 @@ def test_an_image_that_the_registry_lacks(operator, local_cluster, tmp_path):
         with with_values(
             operator, f"--set=profiles.default.coordinator.image.repository={repository}"
         ):
-            error = error_of_helm_test(operator)
+            error = error_of_helm_test(operator, waits_for_helm=True)
 
     assert repository in error
     assert "not found; check the values profiles.default.coordinator.image" in error
@@ -124,11 +116,11 @@ def test_prometheus_must_scrape_the_job(
 ):
     elsewhere = '[{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "other"}}}]'
     with monitored(local_cluster, operator, (prometheus_image, numpy_worker_image)):
-        passed, lines = run_helm_test(operator)
+        passed, lines = results_of(operator, "ok")
         with with_values(operator, f"--set-json=monitoring.from={elsewhere}"):
             error = error_of_helm_test(operator)
 
     assert passed
-    assert "Prometheus scrapes the job" in lines["ok"]
+    assert "Prometheus scrapes the job" in lines
     assert "Prometheus has not scraped the job" in error
     assert "monitoring.from" in error

@@ -3,7 +3,6 @@ something.
 """
 
 import json
-import subprocess
 from contextlib import contextmanager
 from urllib.parse import urlsplit
 
@@ -17,6 +16,7 @@ from support.seaweedfs import BUCKET, find_seaweedfs, start_seaweedfs
 from tests.cluster.fixtures import own_cluster
 from tests.cluster.network import Addresses
 from tests.cluster.places import REPOSITORY
+from tests.e2e.chart_check import run_helm_test
 from tests.e2e.conftest import CHART, own_images
 from tests.e2e.jobs import Job, apply_job
 from tests.e2e.process import site
@@ -87,12 +87,9 @@ def test_a_short_job_gets_its_profile_only_where_it_is_allowed(apiserver, tmp_pa
 
 def failed_test(cluster):
     """Return the errors of a ``helm test`` that must fail, sorted by profile."""
-    command = [cluster.helm_program, "test", "fedcore", "--namespace=system", "--logs"]
-    done = subprocess.run(
-        command, env=cluster.environment(), capture_output=True, text=True, timeout=HANG_SECONDS
-    )
-    assert done.returncode != 0, done.stdout
-    return sorted(line for line in done.stdout.splitlines() if line.startswith("error: "))
+    tested = run_helm_test(cluster, "system")
+    assert not tested.passed, tested.output
+    return sorted(tested.lines("error"))
 
 
 @contextmanager
@@ -163,8 +160,7 @@ def test_helm_test_names_what_is_missing_until_a_job_reaches_its_bucket(tmp_path
 
         install("--set=replicas=0")
         assert failed_test(cluster) == [
-            "error: the operator has no pod; check the value replicas, and `kubectl get events -n "
-            "system`"
+            "the operator has no pod; check the value replicas, and `kubectl get events -n system`"
         ]
 
         install("--set=profiles.default.checkpointVolume.storageClass=typo")
