@@ -85,7 +85,8 @@ def test_a_cluster_without_a_default_storage_class(operator, local_cluster):
     finally:
         local_cluster.kubectl(*annotate, f"{DEFAULT_CLASS}=true")
 
-    assert "no default StorageClass; set profiles.default.checkpointVolume.storageClass" in error
+    assert "the cluster has no default StorageClass" in error
+    assert "profiles.default.checkpointVolume.storageClass" in error
 
 
 def test_a_policy_that_keeps_the_operator_from_the_coordinators(operator, local_cluster):

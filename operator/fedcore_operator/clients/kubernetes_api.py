@@ -201,11 +201,7 @@ class KubernetesApi:
 
     async def list_warnings(self, namespace: str, uid: str) -> ApiResponse:
         """Read the warnings about an object, except those of the scheduler."""
-        return await self.list_events(namespace, uid, "type=Warning,reason!=FailedScheduling")
-
-    async def list_events(self, namespace: str, uid: str, fields: str) -> ApiResponse:
-        """Read the events about an object that match a field selector."""
-        selector = f"regarding.uid={uid},{fields}"
+        selector = f"regarding.uid={uid},type=Warning,reason!=FailedScheduling"
         return await self._request("list", _path("Event", namespace), {"fieldSelector": selector})
 
     async def get(self, manifest: Manifest) -> ApiResponse:

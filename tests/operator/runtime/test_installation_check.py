@@ -162,7 +162,6 @@ class Api:
 
     def __init__(self, **states):
         self.states, self.jobs = states, {}
-        self.claim_events = []
 
     async def list_all(self, _kind, _namespace):
         return ApiResponse(200, {"items": [operator(READY)]})
@@ -189,9 +188,6 @@ class Api:
 
     async def list_warnings(self, _namespace, _uid):
         return ApiResponse(200, {"items": []})
-
-    async def list_events(self, _namespace, _uid, _fields):
-        return ApiResponse(200, {"items": self.claim_events})
 
     async def delete(self, _kind, _namespace, name, _uid):
         del self.jobs[name]
@@ -232,9 +228,8 @@ def check(monkeypatch):
 
     monkeypatch.setattr(job_check.JobCheck, "run", skip_job)
 
-    def run(claim_events=(), **states):
+    def run(**states):
         api, results = Api(**states), []
-        api.claim_events = list(claim_events)
         settings = make_settings(
             **{name: {"namespaces": ["*"]} for name in states if name != "default"}
         )
@@ -304,14 +299,6 @@ def test_a_container_that_completes_before_its_pod_is_no_problem(check):
         ],
     }
     assert [result.level for result in check(default=[ending, PASSED])] == ["ok", "ok"]
-
-
-def test_a_cluster_without_a_default_storage_class_ends_the_test_at_once(check):
-    (result,) = check(default=[NO_NODE], claim_events=[{"reason": "FailedBinding"}])
-    assert result.level == "error"
-    assert (
-        "no default StorageClass; set profiles.default.checkpointVolume.storageClass" in result.text
-    )
 
 
 def test_the_job_needs_no_large_image_and_is_allowed_by_the_strictest_settings():

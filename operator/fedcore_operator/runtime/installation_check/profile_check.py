@@ -108,9 +108,8 @@ async def _wait_for_pod(
         check = _blame(state)
         # A pod without a node may be waiting for its volume, and only events say why.
         if claim is not None and not pod["spec"].get("nodeName"):
-            if await _lacks_storage_class(kube, claim):
-                return {"volume": "the cluster has no default StorageClass"}
-            if warning := await _last_warning(kube, claim):
+            warning = await _last_warning(kube, claim)
+            if warning:
                 state = PodState(reason="", message=warning)
                 check = "volume"
 
@@ -123,17 +122,6 @@ async def _wait_for_pod(
             report(CheckResult("waiting", text))
         if not await patience.wait():
             return {check: cause}
-
-
-async def _lacks_storage_class(kube: KubernetesApi, claim: Manifest) -> bool:
-    """Return whether a claim has got no class, and no existing volume without one fits it."""
-    if "storageClassName" in claim["spec"]:
-        return False
-    metadata = claim["metadata"]
-    response = await kube.list_events(
-        metadata["namespace"], metadata["uid"], "reason=FailedBinding"
-    )
-    return bool(response.body.get("items"))
 
 
 async def _last_warning(kube: KubernetesApi, claim: Manifest) -> str:
