@@ -25,6 +25,24 @@ TRAINERS_HINT = (
 )
 _NAME_CHARS = 45
 _FOLDER = Path(__file__).parent / "templates"
+_SCRIPT_CALL = re.compile(rb"\bfedcore\.(epochs|federate|sync)\(")
+_JOB_OF_A_SCRIPT = """\
+# Run it on this computer with `fedcore run`, or on a cluster with `kubectl fedjob submit .`
+apiVersion: fedcore.dev/v1alpha1
+kind: FederatedJob
+metadata:
+  name: $name
+spec:
+  rounds: 10
+  task:
+    script:
+      path: $path
+      # {data} is the worker's own folder of `fedcore run --data 'hospitals/*'`, and {epochs} is the
+      # length of the whole job. For example: [--data-dir, "{data}", --epochs, "{epochs}"]
+      args: []
+  workers:
+    replicas: 3
+"""
 _MODEL_ROWS = (
     "| `model.py` | the network and its preprocessing |\n"
     "| `predict.py` | applies a trained model to images |\n"
@@ -83,7 +101,8 @@ def init(path: str, directory: Path, template: str = DEFAULT) -> int:
     """Create the project ``directory / path``, and print how to run it.
 
     The job is named after its folder. Return the exit code: 0, 1 if the files cannot be written, 2
-    if the template is unknown or the folder has other than hidden files.
+    if the template is unknown or the folder has other than hidden files. A folder with a training
+    script but without a job.yaml gets only that file, unless another template is chosen.
     """
     if not path:
         return fail('the path is empty; use "." for the current directory')
@@ -98,6 +117,10 @@ def init(path: str, directory: Path, template: str = DEFAULT) -> int:
     try:
         if project.exists() and not project.is_dir():
             return fail(f"{project} exists and is not a directory")
+        script = _find_script(project) if template == DEFAULT else None
+        if script is not None and not (project / "job.yaml").exists():
+            _add_job_file(project, script)
+            return 0
         files = _files(job_name(project.resolve().name), template)
         project.mkdir(parents=True, exist_ok=True)
         for entry in project.iterdir():
@@ -112,6 +135,29 @@ def init(path: str, directory: Path, template: str = DEFAULT) -> int:
     print(f"created {project}: {', '.join(files)}")
     _print_next_steps(project, template, files)
     return 0
+
+
+def _find_script(project: Path) -> Path | None:
+    """Return the script in a folder that uses FedCore, if only one does, or else its train.py."""
+    scripts = [file for file in project.glob("*.py") if file.is_file()]
+    federated = [file for file in scripts if _SCRIPT_CALL.search(file.read_bytes())]
+    if len(federated) == 1:
+        return federated[0]
+    return next((file for file in scripts if file.name == "train.py"), None)
+
+
+def _add_job_file(project: Path, script: Path) -> None:
+    """Write a job.yaml for a script of the user's, and print how to go on."""
+    name = job_name(project.resolve().name)
+    text = Template(_JOB_OF_A_SCRIPT).substitute(
+        name=json.dumps(name), path=json.dumps(script.name)
+    )
+    with (project / "job.yaml").open("x", encoding="utf-8") as file:
+        file.write(text)
+    print(f"created {project / 'job.yaml'} for {script.name}; put the script's arguments there")
+    if not _SCRIPT_CALL.search(script.read_bytes()):
+        print(f"note: {script.name} needs a few changed lines; see docs/guides/scripts.md")
+    print(f"next: {shlex.join(['fedcore', 'run', str(project)])}")
 
 
 def _print_next_steps(project: Path, template: str, files: dict[str, str]) -> None:

@@ -117,6 +117,35 @@ def test_a_folder_with_something_in_it_is_left_alone(tmp_path, capsys):
     assert len(list((tmp_path / "taken").iterdir())) == 1
 
 
+@pytest.mark.parametrize(
+    ("files", "script"),
+    [
+        ({"train.py": "", "model.py": ""}, "train.py"),
+        ({"train.py": "", "fit.py": "for _ in fedcore.epochs(3, model): ..."}, "fit.py"),
+        ({"main.py": "fedcore.federate(trainer)"}, "main.py"),
+    ],
+)
+def test_a_folder_with_a_script_gets_only_a_job_file(tmp_path, files, script):
+    project = tmp_path / "no"
+    project.mkdir()
+    for name, text in files.items():
+        (project / name).write_text(text)
+
+    assert init("no", tmp_path) == 0
+
+    job = load_job(project / "job.yaml")
+    assert (job.metadata.name, job.spec.task.script.path) == ("no", script)
+    assert {file.name: file.read_text() for file in project.glob("*.py")} == files
+    assert len(list(project.iterdir())) == len(files) + 1
+
+
+def test_a_job_file_beside_a_script_is_left_alone(tmp_path):
+    (tmp_path / "train.py").write_text("")
+    (tmp_path / "job.yaml").write_text("mine")
+    assert init(".", tmp_path) == 2
+    assert (tmp_path / "job.yaml").read_text() == "mine"
+
+
 def test_a_file_in_the_way_is_left_alone(tmp_path, capsys):
     (tmp_path / "taken").write_text("mine")
     assert init("taken", tmp_path) == 2

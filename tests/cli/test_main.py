@@ -123,7 +123,7 @@ def test_drawing_libraries_are_imported_lazily(module):
         (["run", "--epochs", "3"], "Use --set spec.workload.epochs=2"),
         (["run", "examples/nmupy.yaml"], 'did you mean "examples/numpy.yaml"?'),
         (["run", "tests"], "is a directory without a job.yaml"),
-        (["run", "hatch_build.py"], "`fedcore init` creates both"),
+        (["run", "hatch_build.py"], "`fedcore init` creates one in its folder"),
         (["run", "--rounds", "ten"], "must be a whole number"),
         (["run", "--gpus", "1"], "workers use a GPU"),
         (["init"], "fedcore init my-project"),

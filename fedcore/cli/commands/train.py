@@ -145,9 +145,7 @@ class _InitCommand(HintingCommand):
 )
 def init(
     *,
-    path: Annotated[
-        str, typer.Argument(help="New or empty folder for the project. The job is named after it.")
-    ],
+    path: Annotated[str, typer.Argument(help="Folder for the project. The job is named after it.")],
     template: Annotated[
         str, typer.Option("--template", "-t", help="Template to start from; see the list below.")
     ] = DEFAULT,
@@ -158,7 +156,8 @@ def init(
 ) -> None:
     """Create a project from a template.
 
-    The project is ready to run. It contains a job.yaml, the training code and a README.
+    The project is ready to run. It contains a job.yaml, the training code and a README. A folder
+    that already has your training script gets only a job.yaml.
     """
     from fedcore.cli.init import init as init_now
 

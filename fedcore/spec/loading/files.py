@@ -135,7 +135,7 @@ def _read_text(path: Path) -> str:
     """Return the text of a YAML or JSON file, or raise `InvalidJobError`."""
     source = str(path)
     if path.suffix == ".py":
-        advice = "a job file names it in spec.task, and `fedcore init` creates both"
+        advice = "a job file names it in spec.task, and `fedcore init` creates one in its folder"
         if path.with_name("job.yaml").is_file():
             advice = f"name {path.with_name('job.yaml')} instead"
         raise invalid_file(source, f"is Python, not a job file; {advice}")
