@@ -11,15 +11,14 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from fedcore._util.files.project import walk_project
-from fedcore._util.installation import is_own_code
 from fedcore.jobs.errors import JobError
+from fedcore.jobs.local.data_use import may_learn_path
+from fedcore.jobs.local.environment import DATA_VARIABLE
 from fedcore.protocol.events import SiteEvaluated, UpdateReceived, VersionEvaluated
 from fedcore.protocol.run_files import EVENTS
 from fedcore.reporting.write_report import read_summary
 from fedcore.runs.event_reader import read_events
 from fedcore.spec.loading import check_draft, read_job
-from fedcore.tasks.project_lookup import has_entrypoint
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -27,8 +26,6 @@ if TYPE_CHECKING:
     from fedcore.jobs.evaluation_project import EvaluationProject
     from fedcore.jobs.interface import Messenger
 
-_VARIABLE = "FEDCORE_DATA"
-_CODE_SUFFIXES = {".py", ".sh", ".yaml", ".yml", ".toml", ".cfg", ".ini", ".gin"}
 _RELATIVE_TOLERANCE = 1e-6
 """Two evaluations of the same rows may add their batches in another order."""
 
@@ -45,28 +42,24 @@ def provide_data(
     """
     if _is_empty(data):
         raise JobError(f"--data: {data} is empty; name the file or folder with the data")
-    variables = {_VARIABLE: str(data.absolute())}
+    variables = {DATA_VARIABLE: str(data.absolute())}
     task = check_draft(read_job(project.file, overrides)).spec.task
     # A built-in analysis always reads the path.
     if task.analysis is not None:
         return variables
 
     # 1. The code may learn the path in a way that no worker can observe.
-    values = task.parameters.values() if task.script is None else task.script.args
-    is_told_path = any(_leads_to(value, data, project.code) for value in values)
-    if is_told_path or _may_read_variable(task.worker_entrypoint, project.code):
+    if may_learn_path(task, data, project.code):
         return variables
 
     # 2. Otherwise, a task has to ask its context, and a script needs the placeholder.
     if task.script is None:
         return variables | {"FEDCORE_MUST_READ_DATA": "1"}
-    if not any("{data}" in argument for argument in task.script.args):
-        raise JobError(
-            f"{task.script.path} would not evaluate {data}, because none of its arguments is that "
-            "path; let it take the path as an argument, and pass that with "
-            "--set 'spec.task.script.args=[\"{data}\"]'"
-        )
-    return variables
+    raise JobError(
+        f"{task.script.path} would not evaluate {data}, because none of its arguments is that "
+        "path; let it take the path as an argument, and pass that with "
+        "--set 'spec.task.script.args=[\"{data}\"]'"
+    )
 
 
 def _is_empty(data: Path) -> bool:
@@ -80,28 +73,6 @@ def _is_empty(data: Path) -> bool:
         if has_file or has_link:
             return False
     return True
-
-
-def _leads_to(value: str, data: Path, code: Path) -> bool:
-    """Return whether a value such as ``new/a.csv`` or ``--root=new`` is a path within the data."""
-    path = value.rpartition("=")[2]
-    if not path or "\0" in path:
-        return False
-    candidates = [Path(os.path.realpath(folder / path)) for folder in (code, Path.cwd())]
-    return any(
-        candidate.is_relative_to(data.resolve()) and os.path.exists(candidate)  # noqa: PTH110 - it accepts any text
-        for candidate in candidates
-    )
-
-
-def _may_read_variable(entrypoint: str, code: Path) -> bool:
-    """Return whether a project names `_VARIABLE`, or runs installed code that might."""
-    files = [
-        path for path in walk_project(code, ignored_code=True) if path.suffix in _CODE_SUFFIXES
-    ]
-    names = {path.relative_to(code).as_posix() for path in files}
-    is_known = has_entrypoint(names, entrypoint) or is_own_code(entrypoint)
-    return not is_known or any(_VARIABLE.encode() in path.read_bytes() for path in files)
 
 
 class _Result(NamedTuple):

@@ -13,6 +13,7 @@ from fedcore._util.process.ports import METRICS_PORT, RPC_PORT, PortInUseError, 
 from fedcore._util.text import count
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.local.bucket import open_working_copy
+from fedcore.jobs.local.data_use import may_learn_path
 from fedcore.jobs.local.environment import data_directory
 from fedcore.jobs.local.job_files import read_project
 from fedcore.jobs.local.launch import save_launch
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from fedcore.jobs.interface import Messenger
     from fedcore.spec import FederatedJob
     from fedcore.spec.loading import Draft
+    from fedcore.spec.sections.task import TaskSpec
     from fedcore.supervision.fault_injection import Kill, Slow
 
 
@@ -166,6 +168,7 @@ def load_local_job(
     _check_each_worker_has_data(data, job.spec.clients + job.spec.workers.evaluators)
     if job.spec.task.script is not None:
         problem = _find_data_problem(job.spec.task.script.args, data_of_worker(data, 0))
+        problem = problem or _find_ignored_data(job.spec.task, data, job_dir)
         if problem:
             draft.add(("spec", "task", "script", "args"), problem)
             raise InvalidJobError(draft.problems)
@@ -219,6 +222,16 @@ def _find_data_problem(arguments: Sequence[str], data: Path | None) -> str:
                 '"{data}" alone'
             )
     return ""
+
+
+def _find_ignored_data(task: TaskSpec, data: Path | None, job_dir: Path | None) -> str:
+    """Return why a script would train on other data than ``--data``, or an empty string."""
+    if data is None or job_dir is None or may_learn_path(task, data, job_dir):
+        return ""
+    return (
+        "the script would not learn the path of --data, so all workers would read its default "
+        'data; pass it "{data}", as in [--data-dir, "{data}"], or let it read FEDCORE_DATA'
+    )
 
 
 def usable_cores() -> int:
