@@ -30,7 +30,7 @@ hostUsers: true                    # false gives the pod a user namespace of its
 runtimeClassName: ""
 runCodeWithoutSandbox: false       # true sets the policy's sandbox.enabled to false: approved code can then read all datasets and the site's key
 
-gpus: 0                            # NVIDIA GPUs
+gpus: 0                            # NVIDIA GPUs. With the sandbox, the policy must list them in sandbox.devices
 resources:
   requests: {cpu: "1", memory: 2Gi}
 env: {}                            # environment variables of the workers, for example {HTTPS_PROXY: "http://proxy.example.org:3128"}

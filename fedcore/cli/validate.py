@@ -13,7 +13,11 @@ from fedcore.jobs.local.environment import data_directory, worker_variables
 from fedcore.jobs.local.job_files import find_job_file, read_project
 from fedcore.jobs.local.validation import check_draft_and_entrypoint
 from fedcore.spec.loading import InvalidJobError, resolved_yaml
-from fedcore.spec.pod_checks import describe_uncovered_workers, find_lost_state
+from fedcore.spec.pod_checks import (
+    describe_uncovered_workers,
+    describe_unused_pod_settings,
+    find_lost_state,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -59,6 +63,8 @@ def validate(
         _warn_of_lost_state(job)
         if uncovered := describe_uncovered_workers(job.spec):
             print(f"warning: {uncovered}", file=sys.stderr)
+        if unused := describe_unused_pod_settings(job.spec):
+            print(f"warning: {unused}", file=sys.stderr)
         if resolved:
             if len(paths) > 1:
                 print("---")

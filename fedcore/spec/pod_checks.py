@@ -188,6 +188,24 @@ def describe_uncovered_workers(spec: Spec) -> str:
     return f"no entry of spec.workers.data covers the {noun} {format_indexes(uncovered)}"
 
 
+def describe_unused_pod_settings(spec: Spec) -> str:
+    """Say which settings of pods have no effect since all workers are sites; empty if none."""
+    workers = spec.workers
+    if workers.own_slots or workers.evaluators:
+        return ""
+    settings: dict[str, object] = {"resources": workers.resources, "env": workers.env}
+    # A strategy runs in the workers' image, with the pull secrets of their template.
+    if spec.strategy is None:
+        settings |= {"image": workers.image, "template": workers.template}
+    unused = [f"spec.workers.{name}" for name, value in sorted(settings.items()) if value]
+    if not unused:
+        return ""
+    return (
+        f"all workers are at sites, which choose their own images and GPUs, so nothing uses "
+        f"{', '.join(unused)}"
+    )
+
+
 def _check_pod(
     template: Mapping[str, Any], section: str, role: str, variables: tuple[str, ...]
 ) -> Iterator[PodProblem]:

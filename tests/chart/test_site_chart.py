@@ -154,7 +154,8 @@ def test_the_pod_passes_the_restricted_level(install):
     assert spec["automountServiceAccountToken"] is False
 
 
-def test_data_gpu_and_own_claims(install):
+def test_data_gpu_and_own_claims(install, tmp_path):
+    (tmp_path / "site.yaml").write_text(POLICY + "sandbox: {devices: [/dev/nvidia0]}\n")
     objects = install(
         "--set=data.claimName=patients,state.claimName=mine,gpus=2,env.HTTPS_PROXY=http://proxy:3128"
     )
@@ -183,6 +184,7 @@ def test_data_gpu_and_own_claims(install):
         ("keySecret=", "keySecret"),
         ("ca=unused", "caFile"),
         ("replicas=2", "replicas"),
+        ("gpus=1", "sandbox.devices"),
         ("datasets.stays.person=id", "path"),
         ("datasets.stays.path=stays.csv", "need a volume"),
     ],

@@ -33,7 +33,7 @@ from fedcore.jobs.preparation import announce, prepare_project, refusing_project
 from fedcore.spec import ProjectSpec
 from fedcore.spec.field_types import MAX_JOB_NAME_LENGTH
 from fedcore.spec.loading import Draft, InvalidJobError, apply, check_draft, dump_yaml, parse_job
-from fedcore.spec.pod_checks import describe_uncovered_workers
+from fedcore.spec.pod_checks import describe_uncovered_workers, describe_unused_pod_settings
 from fedcore.spec.times import parse_time
 from fedcore.tasks.project_lookup import has_entrypoint
 
@@ -94,6 +94,8 @@ def prepare(
     submission = _attach_files(project, messenger)
     if uncovered := describe_uncovered_workers(project.spec):
         messenger.say(f"warning: {uncovered}")
+    if unused := describe_unused_pod_settings(project.spec):
+        messenger.say(f"warning: {unused}")
     documents = yaml.compose_all(project.file.read_bytes(), yaml.SafeLoader)
     if sum(isinstance(node, yaml.MappingNode) for node in documents) > 1:
         messenger.say(

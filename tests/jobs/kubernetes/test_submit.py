@@ -297,6 +297,16 @@ def test_a_mistake_in_the_task_of_a_study_is_found_at_once(folder, change):
     )
 
 
+@pytest.mark.parametrize("setting", ["image=own:1", "resources={limits: {nvidia.com/gpu: 1}}"])
+@pytest.mark.parametrize("is_warned", [True, False])
+@pytest.mark.studies
+def test_settings_of_pods_are_warned_of_if_all_workers_are_at_sites(project, setting, is_warned):
+    study = "--set=spec.study={purpose: Train a model., contact: study@example.org}"
+    options = ["--sites=a,b,c", study] if is_warned else []
+    said = dry_run(project, *options, f"--set=spec.workers.{setting}").stderr
+    assert (f"nothing uses spec.workers.{setting.partition('=')[0]}" in said) == is_warned
+
+
 @pytest.mark.parametrize(("indexes", "is_warned"), [("0-1", True), ("0-2", False)])
 def test_workers_without_data_are_warned_of(project, indexes, is_warned):
     data = f'--set=spec.workers.data=[{{indexes: "{indexes}", claimName: a, mountPath: /data}}]'
