@@ -11,7 +11,7 @@ parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("weights", help="model.safetensors or best.safetensors of a run")
 parser.add_argument("images", nargs="+")
 parser.add_argument("--classes", nargs="+", required=True, help="all classes, in any order")
-parser.add_argument("--size", type=int, default=224, help="as in training")
+parser.add_argument("--size", type=int, required=True, help="as in training: 224 unless you set it")
 args = parser.parse_args()
 
 classes = sorted(args.classes)  # training has numbered them in this order
