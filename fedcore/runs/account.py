@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import json
+import re
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count
 from fedcore.runs.caveats import SITES, list_caveats
 from fedcore.spec.status import (
     MAX_CAVEATS,
+    MAX_WORKER_VERSIONS,
     MISSING_CHARS,
+    VERSION_CHARS,
     CaveatStatus,
     DegradationStatus,
     SummaryStatus,
 )
+from fedcore.version import build_version
 
 if TYPE_CHECKING:
     from fedcore.runs.summary import RunSummary
@@ -35,7 +39,19 @@ def for_status(
         degradation=_degradation_status(summary),
         resumption=resumption,
         start_sha256=None if summary.started_from is None else summary.started_from.sha256,
+        coordinator_version=build_version(),
+        worker_versions=_worker_versions(summary),
     )
+
+
+def _worker_versions(summary: RunSummary) -> tuple[str, ...]:
+    """Return the last versions that have appeared among the workers."""
+    versions = []
+    for stated in list(summary.worker_versions)[-MAX_WORKER_VERSIONS:]:
+        version = stated.removeprefix("fedcore/")[:VERSION_CHARS]
+        # A worker may state anything, and JSON's escapes could overfill the termination message.
+        versions.append(re.sub(r"[^A-Za-z0-9 ./+_-]", "?", version))
+    return tuple(versions)
 
 
 def _first_caveats(summary: RunSummary, max_bytes: int) -> tuple[CaveatStatus, ...]:

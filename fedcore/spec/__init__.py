@@ -2,7 +2,8 @@
 
 Read `models` first, which puts the job together from its `sections`. `loading` reads job files,
 `compatibility` says which options cannot be combined, `immutability` which fields cannot change,
-and `crd` generates the CustomResourceDefinition from the models.
+`releases` what an older release cannot read, and `crd` generates the CustomResourceDefinition from
+the models.
 
 Field names are camelCase in files and in the API, snake_case in Python.
 """

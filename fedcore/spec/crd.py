@@ -184,6 +184,7 @@ _JOB_COLUMNS = (
     _PrinterColumn("Required", "integer", ".status.quorum.required", wide_only=True),
     _PrinterColumn("Late", "integer", ".status.progress.late", wide_only=True),
     _PrinterColumn("Coordinator", "string", ".status.coordinator.podName", wide_only=True),
+    _PrinterColumn("Version", "string", ".status.summary.coordinatorVersion", wide_only=True),
 )
 _SITE_COLUMNS = (
     _PrinterColumn("Suspended", "boolean", ".spec.suspended"),

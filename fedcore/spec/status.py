@@ -6,9 +6,9 @@ know, because a newer operator may write more.
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, Self
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from pydantic.alias_generators import to_camel
 
 from fedcore._util.text import join_names
@@ -28,6 +28,8 @@ MAX_CAVEATS = 16
 MAX_ENDED_ATTEMPTS = 25
 MAX_WORKER_EXITS = 10
 MAX_NODES = 16
+MAX_WORKER_VERSIONS = 4
+VERSION_CHARS = 64
 HEARTBEAT_SECONDS = 30
 """Maximum age of ``lastHeartbeatTime`` while an operator runs. A job that trains has its status
 written more often anyway."""
@@ -40,6 +42,7 @@ Ranges = Annotated[str, Field(max_length=4096)]
 Message = Annotated[str, Field(max_length=MESSAGE_CHARS)]
 Attempt = Annotated[int, Field(ge=1)]
 ObjectName = Annotated[str, Field(max_length=253)]
+Version = Annotated[str, Field(max_length=VERSION_CHARS)]
 
 
 class StatusModel(BaseModel):
@@ -236,6 +239,12 @@ class SummaryStatus(StatusModel):
     """Whether the run can go on after its end, provided that its storage is intact."""
     start_sha256: Annotated[str, Field(max_length=64, pattern="^[0-9a-f]{64}$")] | None = None
     """SHA-256 of the model that it has copied from a URL or an earlier job, and started from."""
+    coordinator_version: Version | None = None
+    """Version of FedCore in the coordinator. Unset from a change of its image until the new one
+    reports."""
+    worker_versions: tuple[Version, ...] = Field((), max_length=MAX_WORKER_VERSIONS)
+    """Versions that workers have stated during the run, including those of sites: the last four
+    that have appeared. One that is not FedCore's starts with the name of its software."""
 
 
 class CoordinatorStatus(StatusModel):
@@ -619,8 +628,9 @@ class Status(StatusModel):
     observed_generation: Count = 0
     """Generation of the job that the status is based on."""
     accepted_spec: Annotated[str, Field(max_length=2**20)] | None = None
-    """The spec that the operator last accepted, as JSON. While a later edit is refused, the job
-    goes on with this one, and only suspensions of the job or of sites take effect."""
+    """The spec that the operator last accepted, as JSON without defaults. While a later edit is
+    refused, the job goes on with this one, and only suspensions of the job or of sites take
+    effect."""
     phase: Literal[
         "",
         "Pending",
@@ -716,6 +726,20 @@ class Status(StatusModel):
     )
     """Accepted, Stalled (while the spec is refused), Suspended, Queued, Gated, CoordinatorReady,
     QuorumMet, Complete and Failed."""
+
+    @classmethod
+    def from_api(cls, raw: dict[str, Any] | None) -> Self:
+        """Parse a status, without those of its fields that cannot be parsed.
+
+        A newer operator may have written a value that this release does not know. The other fields
+        still say how far the job has come.
+        """
+        fields = raw or {}
+        try:
+            return cls.model_validate(fields)
+        except ValidationError as error:
+            unreadable = {detail["loc"][0] for detail in error.errors()}
+        return cls.model_validate({name: fields[name] for name in fields.keys() - unreadable})
 
     def to_api(self) -> dict[str, Any]:
         """Return it in the API's format, with short entries for up to a thousand workers."""

@@ -400,7 +400,11 @@ def test_job_from_its_own_first_weights_to_the_last_file(start, tmp_path, refuse
         "message": "",
         "rounds": 3,
         "metrics": {},
-        "summary": {"rounds": 3, "resumption": {"reason": "NeedsMoreRounds", "message": ""}},
+        "summary": {
+            "rounds": 3,
+            "resumption": {"reason": "NeedsMoreRounds", "message": ""},
+            "coordinatorVersion": build_version(),
+        },
         "artifact": "model.safetensors",
         "sha256": hashlib.sha256(
             (coordinator.run_dir / "model.safetensors").read_bytes()

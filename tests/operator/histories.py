@@ -568,10 +568,11 @@ class History:
         spec = job_input["spec"]
         assert spec["rounds"] == accepted["rounds"]
         assert spec["workers"]["replicas"] == accepted["workers"]["replicas"]
-        assert spec["quorum"]["minWorkers"] == 1
-        for site in spec["workers"]["sites"]:
+        assert "minWorkers" not in spec.get("quorum", {})
+        for site in spec["workers"].get("sites", ()):
             versions = (accepted["workers"]["sites"][0], self.spec["workers"]["sites"][0])
-            assert site["suspended"] is any(version.get("suspended") for version in versions)
+            is_suspended = any(version.get("suspended") for version in versions)
+            assert site.get("suspended", False) is is_suspended
 
     def _check_objects(self, status):
         cluster = self.cluster
@@ -588,7 +589,7 @@ class History:
             expected["PodGroup"] = int(is_running and status.gang_scheduler is not None)
         # After the end, an edit is only judged if it continues the job. The policies of a job that
         # is forbidden are left as they are.
-        if is_finished(status) and json.loads(status.accepted_spec)["workers"]["data"]:
+        if is_finished(status) and json.loads(status.accepted_spec)["workers"].get("data"):
             children = {key: child for key, child in children.items() if key[0] != "NetworkPolicy"}
             del expected["NetworkPolicy"]
         assert Counter(kind for kind, _ in children) == expected

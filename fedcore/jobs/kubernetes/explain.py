@@ -80,6 +80,7 @@ def explain(snapshot: Snapshot, now: datetime, command: CommandMaker) -> list[Re
         *_progress(snapshot, now),
         *_missing_workers(snapshot),
         _restarts(status),
+        _versions(status),
         _deadline(status, now),
         *snapshot.caveats,
         *_results(snapshot, now, command),
@@ -239,6 +240,19 @@ def _restarts(status: Status) -> str:
     }
     parts = [count(number, noun) for noun, number in numbers.items() if number]
     return f"It has had {join_names(parts)}" if parts else ""
+
+
+def _versions(status: Status) -> str:
+    """Name the versions of the coordinator and the workers; empty until they are reported."""
+    summary = status.summary
+    if summary is None or summary.coordinator_version is None:
+        return ""
+    if summary.worker_versions == (summary.coordinator_version,):
+        return f"Its coordinator and its workers have FedCore {summary.coordinator_version}"
+    sentence = f"Its coordinator has FedCore {summary.coordinator_version}"
+    if summary.worker_versions:
+        sentence += f", and its workers have stated {join_names(summary.worker_versions)}"
+    return sentence
 
 
 def _deadline(status: Status, now: datetime) -> str:

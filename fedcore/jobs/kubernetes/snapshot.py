@@ -10,8 +10,6 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from pydantic import ValidationError
-
 from fedcore.jobs.kubernetes.pods import PodSummary, summarize_pods
 from fedcore.jobs.python_api.task_module import MODULE, STRATEGY_MODULE
 from fedcore.protocol.progress_response import RoundOutlook, WorkerProgress
@@ -132,7 +130,7 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
     workers = spec.get("workers") or {}
     coordinator = spec.get("coordinator") or {}
     checkpoint = coordinator.get("checkpoint") or {}
-    status = _parse_status(job.get("status"))
+    status = Status.from_api(job.get("status"))
     replicas = int(workers.get("replicas") or 1)
     sites = tuple(
         Site.model_construct(name=site["name"], indexes=site["indexes"])
@@ -196,13 +194,6 @@ def metric_values(metrics: Iterable[MetricValue]) -> dict[str, float]:
     """Return the metrics of the status that are known, by name."""
     values = {metric.name: number(metric.value) for metric in metrics}
     return {name: value for name, value in values.items() if value is not None}
-
-
-def _parse_status(raw: Any) -> Status:
-    try:
-        return Status.model_validate(raw or {})
-    except ValidationError:
-        return Status()
 
 
 def _find_notebook_code(spec: Mapping[str, Any]) -> tuple[str, ...]:

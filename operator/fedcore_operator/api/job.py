@@ -16,6 +16,7 @@ from pydantic import ValidationError
 from fedcore._util.text import validation_message
 from fedcore.spec import Spec, Status
 from fedcore.spec.federated_site import SiteSpec, admitted
+from fedcore.spec.releases import without_defaults
 from fedcore.spec.status import ProfileDefaults, Queue
 from fedcore.spec.times import parse_time
 from fedcore_operator.api.conditions import ConditionType, is_finished, is_true
@@ -49,7 +50,8 @@ class StoredJob:
     """Labels and annotations for Kueue that would have no effect."""
     status: Status
     raw_spec: Mapping[str, Any]
-    """The spec as the API server stores it."""
+    """The spec as the API server stores it. A valid one lacks the fields that are at their default,
+    so that it stays the same when another release of the CRD fills in other fields."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +82,7 @@ class RejectedJob(StoredJob):
 
 
 def parse_job(raw: Mapping[str, Any]) -> Job | RejectedJob:
-    """Parse a job from the API server's object. A status that cannot be parsed counts as empty."""
+    """Parse a job from the API server's object."""
     metadata = raw["metadata"]
     labels = metadata.get("labels") or {}
     queue = None
@@ -100,7 +102,7 @@ def parse_job(raw: Mapping[str, Any]) -> Job | RejectedJob:
         labels={name: value for name, value in labels.items() if "/" not in name},
         queue=queue,
         other_kueue_keys=tuple(sorted(key for key in keys if f"{KUEUE_GROUP}/" in key)),
-        status=_parse_status(raw.get("status")),
+        status=Status.from_api(raw.get("status")),
         raw_spec=raw.get("spec") or {},
     )
     return _parse_spec(stored)
@@ -159,20 +161,15 @@ def parse_site(raw: Mapping[str, Any]) -> SiteSpec | None:
         return None
 
 
-def _parse_status(raw: Any) -> Status:
-    try:
-        return Status.model_validate(raw or {})
-    except ValidationError:
-        return Status()
-
-
 def _parse_spec(job: StoredJob) -> Job | RejectedJob:
     """Return the job with its ``raw_spec`` parsed, or with what is wrong with it."""
     common = {field.name: getattr(job, field.name) for field in fields(StoredJob)}
     try:
-        return Job(**common, spec=Spec.model_validate(job.raw_spec))
+        spec = Spec.model_validate(job.raw_spec)
     except ValidationError as error:
         return RejectedJob(**common, problem=_describe(error))
+    common["raw_spec"] = without_defaults(job.raw_spec, spec)
+    return Job(**common, spec=spec)
 
 
 def _describe(error: ValidationError) -> str:

@@ -1,9 +1,10 @@
 """Whether the operator accepts a job's spec, and the ``Accepted`` condition that says so.
 
-A spec is refused if it is invalid, if the operator's settings forbid it, or if the API server
-refuses its pods in a dry run. An accepted spec is recorded in ``status.acceptedSpec``, and the job
-falls back on it while a later edit is refused. The record is in the status because it is then
-written together with the verdict, and because those who may edit a job cannot change it.
+A spec is refused if it is invalid, if the operator's settings forbid it, if the job's coordinator
+is too old for it, or if the API server refuses its pods in a dry run. An accepted spec is recorded
+in ``status.acceptedSpec``, and the job falls back on it while a later edit is refused. The record
+is in the status because it is then written together with the verdict, and because those who may
+edit a job cannot change it.
 
 The API server may still refuse to create a pod of an accepted spec, because of a quota for example.
 That is retried every `restarts.CREATE_RETRY`.
@@ -37,6 +38,7 @@ from fedcore_operator.controller.job_policy import forbidden_fields
 from fedcore_operator.controller.kueue.refusals import queue_problems
 from fedcore_operator.controller.observation import DryRunResult
 from fedcore_operator.controller.start_model import describe_start_problem
+from fedcore_operator.controller.version_skew import describe_skew
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -61,9 +63,14 @@ def judge_spec(
         return DryRunResult(Reason.INVALID_JOB, job.problem)
     if is_over:
         # Such a job gets no more workers, so its pods are only judged when it continues.
-        return _forbidden_change(job) or refuse_other_delivery_pod(job) or _too_late(job)
+        return (
+            _forbidden_change(job)
+            or refuse_other_delivery_pod(job)
+            or _skew_refusal(job, observed, settings)
+            or _too_late(job)
+        )
 
-    refusal = _refusal(job, settings)
+    refusal = _refusal(job, settings) or _skew_refusal(job, observed, settings)
     if refusal is not None:
         # JobForbidden means that a job gets no pods. One that may go on as before does get them.
         if refusal.reason is Reason.JOB_FORBIDDEN and _may_go_on(observed.last_accepted, settings):
@@ -107,6 +114,14 @@ def _refusal(job: Job, settings: OperatorSettings) -> DryRunResult | None:
     if problem := describe_start_problem(job):
         return DryRunResult(Reason.NO_START_MODEL, problem)
     return _forbidden_change(job) or pod_refusal(job, settings) or _queue_refusal(job, settings)
+
+
+def _skew_refusal(
+    job: Job, observed: Observation, settings: OperatorSettings
+) -> DryRunResult | None:
+    """Refuse a spec that the job's coordinator is too old for."""
+    problem = describe_skew(job, observed, settings)
+    return DryRunResult(Reason.CHANGE_REFUSED, problem) if problem else None
 
 
 def _queue_refusal(job: Job, settings: OperatorSettings) -> DryRunResult | None:

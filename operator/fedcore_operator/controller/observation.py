@@ -527,12 +527,17 @@ def parse_summary(raw: Any) -> SummaryStatus | None:
     # Drop it if it has control characters. Escaping them could make it too long for the status.
     if degradation is not None and not all(text.isprintable() for _, text in degradation):
         degradation = None
+    coordinator_version = summary.coordinator_version
+    if coordinator_version is not None and not coordinator_version.isprintable():
+        coordinator_version = None
     return SummaryStatus(
         rounds=summary.rounds,
         caveats=caveats,
         degradation=degradation,
         resumption=resumption,
         start_sha256=summary.start_sha256,
+        coordinator_version=coordinator_version,
+        worker_versions=tuple(filter(str.isprintable, summary.worker_versions)),
     )
 
 

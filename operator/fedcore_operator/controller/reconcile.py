@@ -61,6 +61,7 @@ from fedcore_operator.controller.suspend import (
     suspend_or_resume,
     why_inactive,
 )
+from fedcore_operator.controller.version_skew import with_images
 from fedcore_operator.resources.pods import coordinator_pod, resolve_images
 from fedcore_operator.resources.workload import add_admission
 
@@ -208,7 +209,7 @@ def _continue(
 
 def _prepare_pods(status: Status, job: Job, settings: OperatorSettings, now: datetime) -> Status:
     """Return the status with images and scheduler, for a job that starts, resumes or continues."""
-    status = status.model_copy(update={"images": resolve_images(job, settings)})
+    status = with_images(status, resolve_images(job, settings))
     status = enqueue(status, job, settings, now)
     # In a queue, the nodes of the coordinator, and thus those of its volume, are not known yet.
     return status if job.queue else _with_reader(status, job, settings)

@@ -5,8 +5,7 @@ reaches the pod within about a second; a ConfigMap would take up to a minute.
 `fedcore.coordinator.job_file` reads it.
 
 A job keeps its coordinator's image when the operator is upgraded, and a coordinator refuses unknown
-fields. So fields that are None are left out, and a field that is added after a release needs that
-default.
+fields. So fields that are at their default are left out; see `fedcore.spec.releases`.
 """
 
 from __future__ import annotations
@@ -15,6 +14,7 @@ import json
 from typing import TYPE_CHECKING, Any
 
 from fedcore.spec.pod_checks import find_container
+from fedcore.spec.releases import without_defaults
 from fedcore_operator.api.names import START_MODEL_PORT, Role
 from fedcore_operator.api.profiles import profile_name
 from fedcore_operator.resources.project import shipped_weights
@@ -60,9 +60,7 @@ def job_input(job: Job, given_up: Iterable[int], ending: Ending | None) -> str:
         "namespace": job.namespace,
         "uid": job.uid,
         "generation": job.generation,
-        "spec": job.spec.model_dump(
-            mode="json", by_alias=True, exclude_none=True, exclude=_OPERATOR_FIELDS
-        ),
+        "spec": coordinator_spec(job),
         "gone": ",".join(map(str, sorted(given_up))),
         "code": _code(job),
     }
@@ -76,6 +74,13 @@ def job_input(job: Job, given_up: Iterable[int], ending: Ending | None) -> str:
     if ending is not None:
         data["end"] = {"reason": ending.reason, "message": ending.message}
     return json.dumps(data, separators=(",", ":"), sort_keys=True)
+
+
+def coordinator_spec(job: Job) -> dict[str, Any]:
+    """Return the fields of the spec that a coordinator has to know, as JSON data."""
+    dumped = job.spec.model_dump(mode="json", by_alias=True, exclude=_OPERATOR_FIELDS)
+    fields: dict[str, Any] = without_defaults(dumped, job.spec)
+    return fields
 
 
 def _model_location(started_from: StartedFrom) -> dict[str, Any]:

@@ -68,5 +68,6 @@ def test_an_invalid_job_names_the_field(spec, problem):
     assert problem in job.problem
 
 
-def test_an_invalid_status_counts_as_empty():
-    assert parse_job(raw_job(status={"attemptBase": "many"})).status == Status()
+def test_a_value_of_a_newer_operator_costs_only_its_field_of_the_status():
+    status = {"phase": "Hibernating", "resumption": {"reason": "Soon"}, "attemptBase": 3}
+    assert parse_job(raw_job(status=status)).status == Status(attempt_base=3)

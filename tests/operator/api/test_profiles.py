@@ -56,7 +56,7 @@ def told_url(cluster):
     job_input = json.loads(
         cluster.pods_of("coordinator")[-1]["metadata"]["annotations"][JOB_INPUT_ANNOTATION]
     )
-    return job_input["spec"]["coordinator"]["checkpoint"].get("url")
+    return job_input["spec"].get("coordinator", {}).get("checkpoint", {}).get("url")
 
 
 def replace_coordinator(cluster):

@@ -79,7 +79,7 @@ def awaited(cluster):
     return [
         site["name"]
         for site in job_input(cluster)["spec"]["workers"]["sites"]
-        if not site["suspended"]
+        if not site.get("suspended")
     ]
 
 

@@ -62,7 +62,7 @@ def test_a_site_and_the_job_can_be_suspended_during_a_refused_edit():
     cluster.edit(lambda spec: spec["workers"]["sites"][1].update(suspended=True))
     settle(cluster)
     sites = job_input(cluster)["spec"]["workers"]["sites"]
-    assert [site["suspended"] for site in sites] == [False, True, False]
+    assert [site.get("suspended", False) for site in sites] == [False, True, False]
     stop(cluster)
     assert (cluster.status.phase, cluster.pods) == ("Suspended", {})
 

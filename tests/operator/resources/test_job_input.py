@@ -1,5 +1,7 @@
 """The job input, read back by the coordinator."""
 
+import json
+
 import pytest
 
 from fedcore.coordinator.job_file import SupervisorCause, read_job_input
@@ -26,10 +28,28 @@ def test_the_coordinator_reads_it(tmp_path):
     assert job_input(job, (0, 3), ending) == path.read_text(), "deterministic"
 
 
-def test_unset_fields_are_left_out_since_a_coordinator_from_before_an_upgrade_may_not_know_them():
-    job = make_job()
-    assert job.spec.privacy is None
-    assert "null" not in job_input(job, (), None)
+def test_fields_at_their_default_are_left_out():
+    sites = [{"name": "a", "indexes": "0", "suspended": False}]
+    changes = {"seed": 0, "quorum.minWorkers": 1, "workload.epochs": 2, "workers.sites": sites}
+    job = make_job(changes | {"security.secureAggregation.mode": "off"})
+    assert json.loads(job_input(job, (), None))["spec"] == {
+        "rounds": 20,
+        "task": {"entrypoint": "my.task:make"},
+        "workers": {"replicas": 4, "sites": [{"name": "a", "indexes": "0"}]},
+        "workload": {"epochs": 2},
+        "security": {"secureAggregation": {"mode": "off"}},
+        # The defaults of a job with sites.
+        "quorum": {"lossGracePeriodSeconds": 604800},
+        "startupDeadlineSeconds": 0,
+    }
+
+
+def test_a_value_stays_if_it_is_only_the_default_of_other_jobs(tmp_path):
+    sites = [{"name": name, "indexes": str(index)} for index, name in enumerate("abcd")]
+    job = make_job({"workers.sites": sites, "quorum.percent": 75, "startupDeadlineSeconds": 1800})
+    path = tmp_path / "job.json"
+    path.write_text(job_input(job, (), None))
+    assert read_job_input(path).job.spec == job.spec
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,8 @@ class Sites(MemoryApi):
             ]
         )
         return [
-            (site.get("publicKey"), site["suspended"]) for site in job["spec"]["workers"]["sites"]
+            (site.get("publicKey"), site.get("suspended", False))
+            for site in job["spec"]["workers"]["sites"]
         ]
 
 

@@ -57,6 +57,10 @@ spec:
       type: string
       jsonPath: .status.coordinator.podName
       priority: 1
+    - name: Version
+      type: string
+      jsonPath: .status.summary.coordinatorVersion
+      priority: 1
     subresources:
       status: {}
       scale:
@@ -1321,7 +1325,7 @@ spec:
                 type: integer
                 minimum: 0
               acceptedSpec:
-                description: The spec that the operator last accepted, as JSON. While a later edit is refused, the job goes on with this one, and only suspensions of the job or of sites take effect.
+                description: The spec that the operator last accepted, as JSON without defaults. While a later edit is refused, the job goes on with this one, and only suspensions of the job or of sites take effect.
                 type: string
                 maxLength: 1048576
               phase:
@@ -2198,6 +2202,18 @@ spec:
                     type: string
                     pattern: ^[0-9a-f]{64}$
                     maxLength: 64
+                  coordinatorVersion:
+                    description: Version of FedCore in the coordinator. Unset from a change of its image until the new one reports.
+                    type: string
+                    maxLength: 64
+                  workerVersions:
+                    description: 'Versions that workers have stated during the run, including those of sites: the last four that have appeared. One that is not FedCore''s starts with the name of its software.'
+                    type: array
+                    maxItems: 4
+                    items:
+                      type: string
+                      maxLength: 64
+                    x-kubernetes-list-type: atomic
               ending:
                 description: The operator's request to the coordinator to end the job.
                 type: object
