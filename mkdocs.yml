@@ -101,6 +101,7 @@ nav:
       - Dashboard panels: reference/dashboards.md
       - Events: reference/events.md
       - Wire protocol: reference/protocol.md
+      - Stability and upgrades: reference/stability.md
       - Glossary: reference/glossary.md
       - Changelog: checkout/CHANGELOG.md
   - Runbooks:

@@ -16,6 +16,8 @@ if TYPE_CHECKING:
 
 _HEAD = """# Events
 
+**Experimental:** the events and their keys may change in any release; see [what is stable](stability.md).
+
 Generated from `fedcore/protocol/events.py` by `make events`.
 
 `events.jsonl` in the [run directory](run-directory.md) holds everything that happened in a run, one JSON object per line. New keys and new

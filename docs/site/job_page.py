@@ -13,6 +13,8 @@ _REFERENCE_HEAD = """# FederatedJob, field by field
 All fields of a job, also available as `kubectl explain fj.spec`. `kubectl apply` rejects unknown fields and values that are not allowed.
 `make crd` generates this page from the models in `fedcore/spec`.
 
+A job's `spec` and `status` are [stable](stability.md). FederatedSite and FederatedStudy are **experimental**, and may change in any release.
+
 `--set PATH=VALUE` changes a field on the command line. A text field gets the value exactly as the shell passes it, so write `--set 'spec.study.title=Heart study'`:
 as in Helm, further quotes would become part of the text. The value of any other field is read as YAML.
 """  # noqa: E501
