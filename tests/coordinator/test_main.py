@@ -404,6 +404,7 @@ def test_job_from_its_own_first_weights_to_the_last_file(start, tmp_path, refuse
             "rounds": 3,
             "resumption": {"reason": "NeedsMoreRounds", "message": ""},
             "coordinatorVersion": build_version(),
+            "workerVersions": ["test"],
         },
         "artifact": "model.safetensors",
         "sha256": hashlib.sha256(
