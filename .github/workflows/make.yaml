@@ -33,6 +33,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          fetch-depth: 0 # shard-cluster-upgrade builds an earlier commit
       - uses: actions/setup-go@v6
         with:
           go-version-file: tests/cluster/components/tools/go.mod

@@ -26,7 +26,7 @@ import fcntl
 import json
 import os
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -219,11 +219,20 @@ def own_cluster(
 
     Its nodes have the images, with ``torch`` also that with PyTorch, and these bases.
     """
+    with cluster_with(nodes, lambda: node_images(torch=torch, bases=bases), ipv6=ipv6) as running:
+        yield running
+
+
+@contextmanager
+def cluster_with(
+    nodes: int, make_store: Callable[[], Path], *, ipv6: bool = False
+) -> Iterator[LocalCluster]:
+    """A further cluster, whose nodes have only the images of the `image_store` that is made."""
     if os.environ.get("FEDCORE_E2E_KUBECONFIG"):
         pytest.skip("needs a cluster of its own; the one of FEDCORE_E2E_KUBECONFIG is in use")
     try:
         prepare_cluster()
-        images = node_images(torch=torch, bases=bases)
+        images = make_store()
     except Unavailable as reason:
         leave_out(f"no test cluster: {reason}")
     with start_lock(fcntl.LOCK_SH):

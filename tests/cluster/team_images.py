@@ -37,6 +37,9 @@ OLD_PACKAGES = Base(
 )
 """Python 3.11, PyTorch 2.4, NumPy 1.26, and older packages than FedCore needs."""
 
+ONLY_NUMPY = Base(_LIBRARIES, ("python=3.12", "numpy", _OPENBLAS))
+"""The smallest that can train. It is not among `ALL`."""
+
 OLD_PYTHON = Base(_LIBRARIES, ("python=3.10",))
 WITHOUT_NUMPY = PYTHON
 WITHOUT_PYTHON = HAPROXY

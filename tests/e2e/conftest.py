@@ -117,7 +117,7 @@ def image_values(place, image):
     return [f"--set={place}.repository={repository}", f"--set-string={place}.tag={tag}"]
 
 
-def own_images():
+def own_images(reference=reference):
     """Return the flags of helm for the images that the nodes of `own_cluster` have."""
     places = {
         ".".join(path): "worker-numpy" if name == "worker" else name

@@ -10,7 +10,9 @@ from fedcore.protocol.auth.certificates import authority, issue
 from fedcore.protocol.auth.keys import create_site_key, public_text, read_site_key
 from support.limits import HANG_SECONDS
 from support.proxies import FRONT
+from tests.cluster.images import reference
 from tests.cluster.kubernetes import Kubernetes
+from tests.cluster.releases import Release
 from tests.e2e.conftest import CHART, own_images
 
 SYSTEM, STUDY = "fedcore-system", "study"
@@ -20,10 +22,10 @@ class Gateway:
     """Installs the release in the namespace `SYSTEM`, and makes the namespace `STUDY` for its jobs.
 
     The gateway's certificate is for the address of a node, ``host``, and for the name `FRONT`.
-    ``ca`` is the authority that sites trust.
+    ``ca`` is the authority that sites trust. ``release`` is installed instead of this checkout.
     """
 
-    def __init__(self, cluster: Kubernetes) -> None:
+    def __init__(self, cluster: Kubernetes, release: Release | None = None) -> None:
         self.cluster = cluster
         (node, *_) = cluster.get("nodes")["items"]
         self.host = next(
@@ -43,21 +45,25 @@ class Gateway:
             )
         )
         self.renew_certificate()
-        settings = f"gateway.enabled=true,gateway.host={FRONT},gateway.tlsSecret=fl,gateway.service.type=NodePort,progress.pollSeconds=1"  # noqa: E501
-        cluster.helm(
-            "install",
-            "fedcore",
-            CHART,
-            f"--namespace={SYSTEM}",
-            "--wait",
-            f"--timeout={HANG_SECONDS}s",
-            *own_images(),
-            f"--set={settings}",
-        )
+        self.deploy("install", release)
         data = cluster.get("secret/fedcore-gateway", f"--namespace={SYSTEM}")["data"]
         self.key = base64.b64decode(data["public"]).decode()
         (port,) = cluster.get("service/fedcore-gateway", f"--namespace={SYSTEM}")["spec"]["ports"]
         self.port = port["nodePort"]
+
+    def deploy(self, command: str, release: Release | None) -> None:
+        """Run ``helm install`` or ``helm upgrade`` with a release, or else with this checkout."""
+        settings = f"gateway.enabled=true,gateway.host={FRONT},gateway.tlsSecret=fl,gateway.service.type=NodePort,progress.pollSeconds=1"  # noqa: E501
+        self.cluster.helm(
+            command,
+            "fedcore",
+            CHART if release is None else release.chart,
+            f"--namespace={SYSTEM}",
+            "--wait",
+            f"--timeout={HANG_SECONDS}s",
+            *own_images(reference if release is None else release.image),
+            f"--set={settings}",
+        )
 
     def renew_certificate(self) -> None:
         """Write a new certificate into the Secret of the gateway."""

@@ -118,6 +118,12 @@ SHARDS = [
         "e2e/test_docs.py e2e/test_lifecycle.py e2e/test_profiles.py",
         _KUBERNETES,
     ),
+    Group(
+        "cluster-upgrade",
+        "long-e2e",
+        "e2e/test_upgrade.py",
+        f"{_KUBERNETES} fedcore/protocol/ fedcore/runs/ {_STUDIES}federation/ {_STUDIES}gateway.py",
+    ),
     Group("cluster-start-model", "long-e2e", "e2e/test_start_model.py", _KUBERNETES),
     Group(
         "cluster-scale", "long-e2e", "e2e/test_gang_scheduling.py e2e/test_scale.py", _KUBERNETES
