@@ -119,6 +119,12 @@ SHARDS = [
         _KUBERNETES,
     ),
     Group("cluster-helm-test", "long-e2e", "e2e/test_helm_test.py", _KUBERNETES),
+    Group(
+        "cluster-upgrade",
+        "long-e2e",
+        "e2e/test_upgrade.py",
+        f"{_KUBERNETES} fedcore/protocol/ fedcore/runs/ {_STUDIES}federation/ {_STUDIES}gateway.py",
+    ),
     Group("cluster-start-model", "long-e2e", "e2e/test_start_model.py", _KUBERNETES),
     Group(
         "cluster-scale", "long-e2e", "e2e/test_gang_scheduling.py e2e/test_scale.py", _KUBERNETES
