@@ -38,7 +38,7 @@ class AcceptanceTask:
         return {METRIC: np.zeros(1, np.float32)}
 
     def train(self, weights: Weights, work: Work) -> Trained:
-        """Return the model plus the step, unless the worker is held in this round."""
+        """Return the model (float32 of shape (1,)) plus the step, unless the worker is held."""
         if self._is_held and work.round == HELD_ROUND:
             threading.Event().wait()
         return Trained({METRIC: weights[METRIC] + STEPS[self._index]}, self.samples())
@@ -48,5 +48,5 @@ class AcceptanceTask:
         return 1
 
     def evaluate(self, weights: Weights) -> Evaluated:
-        """Report the model as a metric, which the job's status shows."""
+        """Report the model (float32 of shape (1,)) as a metric, which the job's status shows."""
         return Evaluated(samples=1, metrics={METRIC: float(weights[METRIC][0])})

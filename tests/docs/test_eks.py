@@ -59,13 +59,15 @@ def test_files_that_it_names_exist():
 
 def test_make_knows_the_targets_and_variables():
     makefile = (REPOSITORY / "Makefile").read_text(encoding="utf-8")
+    image_options = re.search(r"^IMAGE_OPTIONS = (.*)$", makefile, re.MULTILINE)[1]
     assert of("make")
     for words in of("make"):
         target, *variables = [word for word in words[1:] if word != "..."]
         recipe = re.search(rf"^{target}:.*\n\t(.*)$", makefile, re.MULTILINE)
         assert recipe, target
+        command = recipe[1].replace("$(IMAGE_OPTIONS)", image_options)
         for variable in variables:
-            assert f"$({variable.partition('=')[0]})" in recipe[1], variable
+            assert f"$({variable.partition('=')[0]})" in command, variable
 
 
 def test_the_release_is_in_the_namespace_that_all_guides_use():

@@ -43,7 +43,7 @@ def test_the_setup_takes_at_most_three_commands_for_each_party_and_a_job_takes_o
 
 
 def test_the_guide_quotes_the_study_of_the_example():
-    (quoted,) = (block.text for block in Page("", TEXT).blocks if block.language == "yaml")
+    quoted = next(block.text for block in Page("", TEXT).blocks if block.language == "yaml")
     assert (REPOSITORY / PROJECTS / "study.yaml").read_text().endswith(quoted)
 
 

@@ -60,7 +60,7 @@ class Published:
 
 def answers(url):
     try:
-        urllib.request.urlopen(url, timeout=5).close()
+        urllib.request.urlopen(url, timeout=HANG_SECONDS).close()
     except OSError:
         return False
     return True

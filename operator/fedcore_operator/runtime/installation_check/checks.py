@@ -19,7 +19,7 @@ from fedcore_operator.runtime.installation_check.results import (
     START_SECONDS,
     CheckError,
     CheckResult,
-    Patience,
+    Countdown,
 )
 
 if TYPE_CHECKING:
@@ -135,8 +135,8 @@ async def _accepted(kube: KubernetesApi, manifest: Manifest) -> AsyncIterator[Jo
 
 
 async def _wait_for_verdict(kube: KubernetesApi, namespace: str, name: str) -> Job:
-    patience = Patience(START_SECONDS)
-    while await patience.wait():
+    countdown = Countdown(START_SECONDS)
+    while await countdown.wait():
         response = await kube.get_job(namespace, name)
         if not response.ok:
             continue

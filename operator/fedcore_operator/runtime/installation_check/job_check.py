@@ -20,7 +20,7 @@ from fedcore_operator.runtime.installation_check.results import (
     START_SECONDS,
     CheckError,
     CheckResult,
-    Patience,
+    Countdown,
 )
 from fedcore_operator.runtime.progress_poller import PollFailure, fetch_progress
 
@@ -76,10 +76,10 @@ class JobCheck:
 
     async def _wait_for_status(self, is_reached: Callable[[Status], bool], goal: str) -> Status:
         """Return the first such status, and meanwhile report what holds the job up."""
-        patience = Patience(START_SECONDS)
+        countdown = Countdown(START_SECONDS)
         reported: set[str] = set()
         causes: list[str] = []
-        while await patience.wait():
+        while await countdown.wait():
             response = await self._kube.get_job(self._job.namespace, self._job.name)
             if not response.ok:
                 continue
@@ -151,12 +151,12 @@ async def _wait_for_progress(
     seconds: float,
 ) -> Progress | PollFailure:
     """Return the first such progress of a coordinator, or the last answer when the time is up."""
-    patience = Patience(seconds)
+    countdown = Countdown(seconds)
     while True:
         answer = await fetch_progress(session, address, METRICS_PORT)
         if not isinstance(answer, PollFailure) and is_reached(answer):
             return answer
-        if not await patience.wait():
+        if not await countdown.wait():
             return answer
 
 

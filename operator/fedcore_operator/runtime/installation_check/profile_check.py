@@ -13,7 +13,7 @@ from fedcore_operator.runtime.installation_check.results import (
     START_SECONDS,
     CheckError,
     CheckResult,
-    Patience,
+    Countdown,
 )
 
 if TYPE_CHECKING:
@@ -93,7 +93,7 @@ async def _wait_for_pod(
 
     Meanwhile, ``report`` is told what the pod is waiting for.
     """
-    patience = Patience(START_SECONDS)
+    countdown = Countdown(START_SECONDS)
     reported: set[str] = set()
     while True:
         response = await kube.get(pod)
@@ -120,7 +120,7 @@ async def _wait_for_pod(
             reported.add(cause)
             text = f"{check}: {cause}; if this persists, {_remedy(check, profile)}"
             report(CheckResult("waiting", text))
-        if not await patience.wait():
+        if not await countdown.wait():
             return {check: cause}
 
 

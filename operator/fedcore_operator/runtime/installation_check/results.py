@@ -28,7 +28,7 @@ class CheckError(Exception):
     """A check cannot go on. The message has the cause and its remedy."""
 
 
-class Patience:
+class Countdown:
     """The time that a check waits for one thing, from now."""
 
     def __init__(self, seconds: float) -> None:
