@@ -17,6 +17,7 @@ import fedcore
 from fedcore._util.process.landlock import landlock_version
 from fedcore.cli.run import _note_shared_data
 from fedcore.jobs.messenger import TerminalMessenger
+from fedcore.reporting.write_report import read_summary
 from fedcore.spec.loading import load_job
 from support.delivered import assert_reported
 from support.image_folders import write_images
@@ -93,6 +94,33 @@ def test_it_reports_the_metrics_of_a_model_that_torchvision_loads(run_on_images,
     assert_reported(run_dir, expected)
     # The site that lacks green still calls red 2.
     assert {label for _, label in site.loader.dataset} == {0, 2}
+
+
+def test_an_evaluation_scores_all_images(run_on_images, set_up, tmp_path, monkeypatch):
+    run_dir = run_on_images("--rounds=1")
+    command = [sys.executable, "-m", "fedcore.cli.main", "evaluate", run_dir, "--data=site-0"]
+    command.append("--run-dir=test")
+    done = subprocess.run(
+        command, cwd=tmp_path, capture_output=True, text=True, timeout=HANG_SECONDS
+    )
+    assert done.returncode == 0, done.stderr
+    assert "evaluated fewer samples" not in done.stdout + done.stderr
+
+    monkeypatch.setenv("FEDCORE_EVALUATE_ONLY", "1")
+    site = set_up(0)
+    site.model.load_state_dict(load_file(run_dir / "model.safetensors"))
+    expected = site.evaluate()
+    assert expected["samples"] == 90
+    reported = read_summary(tmp_path / "test").metrics["test_loss"]
+    assert reported == pytest.approx(expected["loss"], rel=1e-4)
+
+
+def test_a_damaged_image_is_named(set_up, tmp_path):
+    write_images(tmp_path / "site-0", SITES[0])
+    for image in (tmp_path / "site-0/red").iterdir():
+        image.write_bytes(image.read_bytes()[:60])
+    with pytest.raises(OSError, match=r"cannot read .*red/\d+\.png"):
+        set_up(0)
 
 
 def test_its_prediction_needs_no_fedcore(run_on_images, tmp_path):

@@ -48,6 +48,8 @@ class ScriptJob:
     writable: list[str] = field(default_factory=list)
     """For a baseline or an export, the only folders that the script may write to, starting with its
     own. Otherwise empty."""
+    evaluate_only: bool = False
+    """Whether the worker never trains."""
     is_export: bool = False
     """Whether the script runs only to save the final model."""
     sum_threshold: tuple[int, int | None] = (0, 0)

@@ -18,12 +18,20 @@ from torchvision import datasets
 import fedcore
 
 
+def read_image(path):
+    """Return an image, or raise an error that names the damaged file."""
+    try:
+        return datasets.folder.default_loader(path)
+    except OSError as error:
+        raise OSError(f"cannot read {path}: {error}") from error
+
+
 class Images(datasets.ImageFolder):
     """An ImageFolder that numbers the given classes, even if it has no images of some."""
 
     def __init__(self, root, classes, transform):
         self.all_classes = classes
-        super().__init__(root, transform, allow_empty=True)
+        super().__init__(root, transform, loader=read_image, allow_empty=True)
 
     def find_classes(self, directory):
         found = [entry.name for entry in Path(directory).glob("[!.]*") if entry.is_dir()]
@@ -41,9 +49,12 @@ def load_images(folder, classes, transform):
         train = Images(folder / "train", classes, transform)
         return train, Images(folder / "val", train.classes, transform), train.classes
 
+    images = Images(folder, classes, transform)
+    if os.environ.get("FEDCORE_EVALUATE_ONLY"):  # as in `fedcore evaluate`, which trains on nothing
+        return images, images, images.classes
+
     # Hold out a fifth by file name, so that an image stays on its side when others are added.
     # If one person has several images, split by person instead.
-    images = Images(folder, classes, transform)
     train, validation = [], []
     for position, (path, _) in enumerate(images.samples):
         name = Path(path).relative_to(folder).as_posix()

@@ -47,6 +47,7 @@ def describe_job(path: str, context: Context, files: Path) -> ScriptJob:
         data=None if context.data_dir is None else str(context.data_dir.absolute()),
         is_told_length=any("{epochs}" in word or "{steps}" in word for word in arguments),
         uses_torchrun=processes is not None,
+        evaluate_only=context.evaluate_only,
         sum_threshold=context.sums.threshold,
     )
     secret = current_secret()

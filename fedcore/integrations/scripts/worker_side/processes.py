@@ -325,6 +325,7 @@ def _start(folder: Path, job: ScriptJob) -> subprocess.Popen[bytes]:
         **launcher_variables(job),
         JOB_VARIABLE: job.to_json(),
         "FEDCORE_WORKER_INDEX": str(job.index),
+        "FEDCORE_EVALUATE_ONLY": "1" if job.evaluate_only else "",
     }
     if job.data is not None:
         environment["FEDCORE_DATA"] = job.data
