@@ -18,7 +18,10 @@ Step: TypeAlias = Literal["inspection", "archive", "review", "study", "approval"
 NO_HUB_CODE = "this site accepts no code from the hub"
 AWAITS_APPROVAL = "it is waiting for approval at the site"
 AWAITS_APPROVAL_OR_TRIAL = f"{AWAITS_APPROVAL}, or for the site's trial of the code"
-_IS_CHECKING = "the site has approved the study, and is checking this request"
+_IS_CHECKING = (
+    "the site has approved the study, and is checking this request; if that lasts, ask its "
+    "steward, since only the site sees a failed check"
+)
 """Stands for all waits that depend on the records, so that the organizer cannot tell them apart."""
 _IS_HELD = "the site has paused the study until its steward resumes it"
 _AWAITS_REVIEW = "the site has yet to review the code"

@@ -13,7 +13,11 @@ from tests.studies.federation.site.agent.world import CAUSE, DAY, World, id_of, 
 FIRST = Job()
 WAITING = ("waiting", "it is waiting for approval at the site")
 HELD = ("waiting", "the site has paused the study until its steward resumes it")
-CHECKING = ("waiting", "the site has approved the study, and is checking this request")
+CHECKING = (
+    "waiting",
+    "the site has approved the study, and is checking this request; if that lasts, ask its "
+    "steward, since only the site sees a failed check",
+)
 
 
 def approved(job=FIRST, **choices):
