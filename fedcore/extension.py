@@ -43,7 +43,7 @@ class SitePreparation(Protocol):
         """Return a project as its sites will approve it. Raise for what all would refuse."""
 
     def announce(self, project: PreparedProject, messenger: Messenger) -> None:
-        """Say what the sites are asked for. Raise `JobError` if the user takes it back."""
+        """Say what the sites are asked for."""
 
 
 @dataclass(frozen=True, slots=True)

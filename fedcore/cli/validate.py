@@ -9,9 +9,12 @@ from typing import TYPE_CHECKING
 from fedcore._util.text import count
 from fedcore.cli.error_output import fail
 from fedcore.extension import extension_for
+from fedcore.jobs.errors import JobError
+from fedcore.jobs.interface import RunRequest
 from fedcore.jobs.local.environment import data_directory, worker_variables
 from fedcore.jobs.local.job_files import find_job_file, read_project
 from fedcore.jobs.local.validation import check_draft_and_entrypoint
+from fedcore.jobs.preparation import list_study_sites, prepare_project
 from fedcore.spec.loading import InvalidJobError, resolved_yaml
 from fedcore.spec.pod_checks import (
     describe_uncovered_workers,
@@ -60,6 +63,7 @@ def validate(
         print(f"{path}: valid", *disclosure, sep="\n  ", file=stream)
         if extension is not None:
             _warn_of_max_norm(job)
+            _warn_of_study_terms(path, overrides)
         _warn_of_lost_state(job)
         if uncovered := describe_uncovered_workers(job.spec):
             print(f"warning: {uncovered}", file=sys.stderr)
@@ -88,6 +92,17 @@ def _warn_of_max_norm(job: FederatedJob) -> None:
             "rejected update reveals something about their data; use spec.aggregation.clipNorm",
             file=sys.stderr,
         )
+
+
+def _warn_of_study_terms(path: Path, overrides: Sequence[tuple[str, str]]) -> None:
+    """Say how a job exceeds the terms of its study. It can still run on this machine."""
+    request = RunRequest(path, tuple(overrides))
+    try:
+        prepare_project(request, lambda draft: list_study_sites(draft) or None, for_cluster=False)
+    except JobError as error:
+        for problem in error.problems:
+            if problem.field.startswith("spec.study.terms"):
+                print(f"warning: sites refuse this job: {problem.message}", file=sys.stderr)
 
 
 def _try_task(job: FederatedJob, job_dir: Path) -> bool:

@@ -41,6 +41,9 @@ _DATA_FILE = re.compile(
     r"\.(csv|tsv|parquet|feather|xlsx|jsonl|npy|npz|h5|pkl|pickle|sqlite|db|dcm|nii)(\.gz)?$",
     re.IGNORECASE,
 )
+_IMAGE_OR_MODEL = re.compile(
+    r"\.(png|jpe?g|tiff?|bmp|webp|pt|pth|ckpt|safetensors|keras|onnx)$", re.IGNORECASE
+)
 
 
 def prepare_project(
@@ -115,7 +118,7 @@ def check_not_run_directory(folder: Path) -> None:
 
 
 def announce(project: PreparedProject, messenger: Messenger) -> None:
-    """Say what is sent. Ask before the sites get data, because that cannot be undone.
+    """Say what is sent. Ask before data leaves this machine, because that cannot be undone.
 
     Raises
     ------
@@ -133,6 +136,35 @@ def announce(project: PreparedProject, messenger: Messenger) -> None:
         )
     if project.spec.workers.sites:
         _load_site_steps().announce(project, messenger)
+    _warn_of_data(project, messenger)
+
+
+def _warn_of_data(project: PreparedProject, messenger: Messenger) -> None:
+    """Name the shipped files that may have records, or weights that were trained on records."""
+    names = () if project.archive is None else project.archive.names
+    start_file = posixpath.normpath(project.spec.task.start_path or JOB)
+    suspects = [
+        name
+        for name in names
+        if name != start_file and (_DATA_FILE.search(name) or _IMAGE_OR_MODEL.search(name))
+    ]
+    if not suspects:
+        return
+    messenger.say(
+        f"warning: these look like data or trained models: {first_names(suspects, 12)}; files "
+        "listed in .fedcoreignore stay here"
+    )
+    question = "Send them to the sites?" if project.for_sites else "Upload them to the cluster?"
+    if not messenger.confirm(question):
+        raise JobError("nothing was submitted")
+
+
+def list_study_sites(draft: Draft) -> list[str]:
+    """Return the sites that the terms of a job's study name. The job may be invalid."""
+    match draft.data:
+        case {"spec": {"study": {"terms": {"sites": list(sites)} as terms}}}:
+            return [*sites, *terms.get("validationSites", ())]
+    return []
 
 
 def _load_site_steps() -> SitePreparation:

@@ -82,15 +82,7 @@ class KubernetesBackend:
 
     def manifests(self, request: RunRequest) -> str:
         """Return the objects that `submit` would create as YAML, without asking the cluster."""
-
-        def named_sites(_: str | None) -> list[str]:
-            if not request.sites:
-                raise JobError(
-                    "--dry-run does not ask the cluster for its sites; name them with --sites"
-                )
-            return [*request.sites, *request.validation_sites]
-
-        return self._prepare(request, named_sites).to_yaml()
+        return self._prepare(request, find_sites=None).to_yaml()
 
     def jobs(self) -> list[KubernetesJob]:
         """Return the jobs of the namespace, the newest last."""
@@ -129,7 +121,7 @@ class KubernetesBackend:
         raise JobError(describe_missing_extension("a job with sites"))
 
     def _prepare(
-        self, request: RunRequest, find_sites: Callable[[str | None], Sequence[str]]
+        self, request: RunRequest, find_sites: Callable[[str | None], Sequence[str]] | None
     ) -> Submission:
         # The user's namespace takes precedence over that of the job file.
         namespace = self.kubectl.target.namespace

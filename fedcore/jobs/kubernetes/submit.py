@@ -29,7 +29,7 @@ from fedcore.jobs.kubernetes.api_refusals import (
     without_stdin,
 )
 from fedcore.jobs.kubernetes.series import generate_name
-from fedcore.jobs.preparation import announce, prepare_project, refusing_project
+from fedcore.jobs.preparation import announce, list_study_sites, prepare_project, refusing_project
 from fedcore.spec import ProjectSpec
 from fedcore.spec.field_types import MAX_JOB_NAME_LENGTH
 from fedcore.spec.loading import Draft, InvalidJobError, apply, check_draft, dump_yaml, parse_job
@@ -68,13 +68,14 @@ class Submission:
 
 def prepare(
     request: RunRequest,
-    find_sites: Callable[[str | None], Sequence[str]],
+    find_sites: Callable[[str | None], Sequence[str]] | None,
     messenger: Messenger,
     find_job_names: Callable[[str | None], Sequence[str]] = lambda _: (),
 ) -> Submission:
     """Return the objects for a folder with a job.yaml, or for a job file and its folder.
 
     ``find_sites`` returns the admitted sites of a namespace, and is called only for a study.
+    Without it, the sites that the request or the study names are taken to be admitted.
     ``find_job_names`` returns the names that are taken there.
 
     Raises
@@ -197,7 +198,7 @@ def _check_assignments(assignments: Sequence[tuple[str, str]]) -> None:
 
 
 def _find_members(
-    draft: Draft, request: RunRequest, find_sites: Callable[[str | None], Sequence[str]]
+    draft: Draft, request: RunRequest, find_sites: Callable[[str | None], Sequence[str]] | None
 ) -> Sequence[str] | None:
     """Return the sites among which a job may choose, or None if it trains in pods."""
     match draft.data:
@@ -213,6 +214,13 @@ def _find_members(
     needs_sites = is_study or request.sites or request.validation_sites
     if not needs_sites:
         return None
+    if find_sites is None:
+        sites = request.sites or list_study_sites(draft)
+        if not sites:
+            raise JobError(
+                "--dry-run does not ask the cluster for its sites; name them with --sites"
+            )
+        return [*sites, *request.validation_sites]
     members = find_sites(namespace)
     if not members:
         raise JobError(

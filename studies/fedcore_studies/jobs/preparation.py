@@ -18,8 +18,7 @@ from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.installation import is_analysis, is_own_code
 from fedcore._util.text import first_names
 from fedcore.engine.welcome import make_welcome
-from fedcore.jobs.errors import JobError
-from fedcore.jobs.preparation import find_data_files, find_source_file, raise_problems
+from fedcore.jobs.preparation import find_source_file, raise_problems
 from fedcore.protocol.sums import MAX_VALUES
 from fedcore.shipping.errors import ProjectError
 from fedcore.spec.loading import check_draft, load_settings
@@ -67,7 +66,7 @@ def check_project(project: PreparedProject) -> PreparedProject:
 
 
 def announce(project: PreparedProject, messenger: Messenger) -> None:
-    """Say what the sites are asked for. Raise `JobError` if the user does not want to send data."""
+    """Say what the sites are asked for."""
     spec = project.spec
     archive = project.archive
     messenger.say(f"asking {first_names([site.name for site in spec.workers.sites], 12)}")
@@ -77,26 +76,47 @@ def announce(project: PreparedProject, messenger: Messenger) -> None:
             f"the sites are asked for these metrics: {', '.join(metrics) or 'none'}; name any "
             "others in spec.study.metrics"
         )
+        withheld = sorted(_find_logged_names(project) - set(metrics))
+        if withheld:
+            messenger.say(
+                f"warning: the code also logs {first_names(withheld, 12)}, which the sites will "
+                "not send"
+            )
     if spec.study is not None and spec.study.sums:
         messenger.say(
             f"the sites are asked for sums of up to {spec.study.sums} values (study.sums)"
         )
-    if archive is not None and project.for_sites:
-        _confirm_data_files(archive, messenger)
-    else:
+    if archive is None or not project.for_sites:
         messenger.say("the sites get no files, because the analysis is built in")
 
 
-def _confirm_data_files(archive: ProjectArchive, messenger: Messenger) -> None:
-    data_files = find_data_files(archive.names)
-    if not data_files:
-        return
-    messenger.say(
-        f"warning: these look like data: {first_names(data_files, 12)}; files listed in "
-        ".fedcoreignore stay here"
+def _find_logged_names(project: PreparedProject) -> set[str]:
+    """Return the keywords of all calls of ``fedcore.log`` in the code that the sites get."""
+    if project.archive is None or not project.for_sites:
+        return set()
+    names = set()
+    for name in project.archive.names:
+        if not name.endswith(".py"):
+            continue
+        try:
+            tree = ast.parse((project.file.parent / name).read_bytes())
+        except (SyntaxError, ValueError):  # the task does not import this file
+            continue
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Call) and ast.unparse(node.func) == "fedcore.log":
+                names.update(keyword.arg for keyword in node.keywords if keyword.arg)
+    return names
+
+
+def describe_new_review(before: Spec, after: Spec) -> str | None:
+    """Return a note if a job's sites have to review its code again after an edit."""
+    runs_script_at_sites = bool(after.workers.sites) and after.task.script is not None
+    if not runs_script_at_sites or after.rounds == before.rounds:
+        return None
+    return (
+        f"note: each site has to review the script again, for {after.rounds} rounds, and the job "
+        "has no finished model until those have ended"
     )
-    if not messenger.confirm("Send them to the sites?"):
-        raise JobError("nothing was submitted")
 
 
 def _pin_start_weights(project: PreparedProject, folder: Path) -> None:
@@ -204,8 +224,10 @@ def assign_sites(
         default_sites = terms.get("validationSites") or sorted(members)
         validation_sites = [*sites, *validation_sites] or default_sites
         sites = []
-    elif not sites:
-        sites = sorted(set(terms.get("sites", members)) - set(validation_sites))
+    elif terms or not sites:
+        # Sort even the names that the user gave: all jobs of a study must give a site one slot.
+        default_trainers = set(terms.get("sites", members)) - set(validation_sites)
+        sites = sorted(sites or default_trainers)
     # The evaluators have the highest indexes.
     names = [*sites, *validation_sites]
 

@@ -280,8 +280,18 @@ def test_a_study_with_only_a_codebook_stays_in_pods(tmp_path):
 
 
 @pytest.mark.studies
-def test_a_dry_run_of_a_study_needs_the_names_of_the_sites():
-    assert "name them with --sites" in dry_run(STUDY / "network", code=2).stderr
+def test_a_dry_run_takes_the_sites_from_the_terms_or_needs_their_names(project):
+    _, job = objects(STUDY / "network")
+    names = [site["name"] for site in job["spec"]["workers"]["sites"]]
+    assert names == ["hospital-a", "hospital-b", "hospital-c"]
+    without_terms = dry_run(project, "--set=spec.study.purpose=Testing", code=2)
+    assert "name them with --sites" in without_terms.stderr
+
+
+def test_images_in_the_project_are_pointed_out(project):
+    assert "warning" not in dry_run(project).stderr
+    (project / "scan.png").touch()
+    assert "look like data or trained models: scan.png" in dry_run(project).stderr
 
 
 @pytest.mark.slow

@@ -27,7 +27,7 @@ from fedcore_studies.federation.hub.overview import read_overview, read_study_ov
 from fedcore_studies.federation.hub.studies import HubStudy, amend_request, list_studies
 from fedcore_studies.jobs.hub.add_job import add_job, find_unsupported
 from fedcore_studies.jobs.interface import SiteState
-from fedcore_studies.jobs.preparation import find_site_objections
+from fedcore_studies.jobs.preparation import describe_new_review, find_site_objections
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -249,6 +249,7 @@ class HubJobHandle(DirectoryJob):
         if not self._job.read_request().stopped:
             self._check_has_ended()
         self._wait_for_hub()
+        self._confirm_new_review(assignments)
         with self._hub.locked():
             request = self._job.read_request()
             changes = {
@@ -261,6 +262,17 @@ class HubJobHandle(DirectoryJob):
         study = self.definition().spec.study
         if study != request.parse().spec.study:
             amend_request(self._hub, study)
+
+    def _confirm_new_review(self, assignments: Sequence[tuple[str, str]]) -> None:
+        """Ask before a change that the sites' reviewers have to approve."""
+        request = self._job.read_request()
+        changed = request.model_copy(update={"job": self._change_job(request, assignments)})
+        note = describe_new_review(request.parse().spec, changed.parse().spec)
+        if note is None:
+            return
+        self._messenger.say(note)
+        if not self._messenger.confirm("Resume the job?"):
+            raise JobError("the job was not changed")
 
     def _change_job(self, request: HubJobRequest, assignments: Sequence[tuple[str, str]]) -> object:
         """Return the content of the job with the assignments, if that can continue the run."""

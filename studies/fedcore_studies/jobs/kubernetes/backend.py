@@ -9,9 +9,10 @@ from fedcore._util.text import count, one_line
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.interface import Blocker, Remark
 from fedcore.jobs.kubernetes.backend import KubernetesBackend, KubernetesJob
-from fedcore.spec import StudySpec
+from fedcore.spec import Spec, StudySpec
 from fedcore_studies.jobs.kubernetes.sites import NamespaceSites, admitted_sites, read_site_statuses
 from fedcore_studies.jobs.kubernetes.studies import amend_request, read_study, request_study
+from fedcore_studies.jobs.preparation import describe_new_review
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -78,6 +79,10 @@ class GatewayJob(KubernetesJob):
 
     def on_stored(self, job: dict[str, Any], before: dict[str, Any] | None = None) -> None:
         """Update the request of the job's study. The job runs already, so a failure only warns."""
+        if before is not None:
+            specs = [Spec.model_validate(version["spec"]) for version in (before, job)]
+            if note := describe_new_review(*specs):
+                self._source.messenger.say(note)
         study = job["spec"].get("study")
         # Resuming an old job as it was must not undo a later amendment.
         if before is not None and study == before["spec"].get("study"):

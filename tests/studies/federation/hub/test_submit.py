@@ -9,6 +9,7 @@ from safetensors.numpy import save_file
 
 from fedcore import RunError, list_runs, run
 from fedcore.coordinator.input_files import StartupError, open_initial
+from fedcore.jobs.messenger import TerminalMessenger
 from fedcore.jobs.python_api import runs
 from fedcore.shipping.archive import read_archive
 from fedcore_studies.federation.hub.jobs import list_jobs
@@ -30,7 +31,7 @@ def test_the_sites_get_a_snapshot_with_its_data_files(federation, fedcore):
     write_project(federation.folder, {}, TASK | files | {"requirements.txt": "polars\n"})
     said = fedcore("run", "--on=hub", ".", "--detach", "--set", "metadata.name=study")
     assert "4 files: requirements.txt, rows.csv, schema.json, task.py" in said
-    assert "look like data: rows.csv" in said
+    assert "look like data or trained models: rows.csv" in said
     assert "these metrics: loss, accuracy, roc_auc" in said
     assert "The hub is not running" in said
     Path("schema.json").write_text("[]")
@@ -100,6 +101,55 @@ def test_a_script_is_sent_like_a_task(fedcore):
         {"train.py": "import net", "net.py": ""},
     )
     assert "2 files: net.py, train.py" in fedcore("run", "--on=hub", "study", "--detach")
+
+
+def write_script_of_study(code="", files=None):
+    """Write a project whose study allows five rounds, and does not list its sites in order."""
+    terms = {"name": "scans", "dataset": "default", "sites": ["b", "c", "a"], "kinds": ["code"]}
+    terms |= {"rounds": 5, "jobs": 9, "until": "2999-01-01"}
+    study = {"purpose": "Testing", "contact": "Study office", "terms": terms}
+    spec = {"study": study, "task": {"script": {"path": "train.py"}, "dataset": "default"}}
+    spec["workers"] = {"replicas": 3}
+    write_project(Path("study"), spec, {"train.py": code, **(files or {})})
+
+
+def test_images_and_checkpoints_stay_here_if_the_user_says_no(federation, fedcore, monkeypatch):
+    write_script_of_study(files={"data/cat/1.JPG": "", "best.pt": ""})
+    monkeypatch.setattr(TerminalMessenger, "confirm", lambda *_: False)
+    said = fedcore("run", "--on=hub", "study", "--detach", code=2)
+    assert "look like data or trained models: best.pt, data/cat/1.JPG;" in said
+    assert not list(federation.hub.jobs.iterdir())
+
+
+def test_the_sites_of_a_study_get_the_same_slots_in_any_order(federation, fedcore):
+    write_script_of_study()
+    assert "warning" not in fedcore("run", "--on=hub", "study", "--detach", "--sites=b,c,a")
+    (job,) = list_jobs(federation.hub.jobs)
+    assert [site.name for site in job.read_request().parse().spec.workers.sites] == ["a", "b", "c"]
+
+
+def test_a_logged_metric_that_the_sites_withhold_is_named(fedcore):
+    write_script_of_study("import fedcore\nfedcore.log(loss=1, val_acc=1, **{})")
+    assert "the code also logs val_acc, which" in fedcore("run", "--on=hub", "study", "--detach")
+
+
+def test_validate_compares_a_job_with_the_terms_of_its_study(fedcore):
+    write_script_of_study("import fedcore\nfor _ in fedcore.epochs(1): pass")
+    assert "warning" not in fedcore("validate", "study")
+    said = fedcore("validate", "study", "--set=spec.rounds=6")
+    assert "sites refuse this job: rounds: the job needs 6, the terms say 5" in said
+
+
+def test_the_user_may_take_back_more_rounds_that_need_a_review(federation, fedcore, monkeypatch):
+    write_script_of_study()
+    fedcore("run", "--on=hub", "study", "--detach")
+    fedcore("stop", "study")
+    monkeypatch.setattr(TerminalMessenger, "confirm", lambda *_: False)
+    said = fedcore("resume", "study", "--detach", "--rounds=2", code=2)
+    assert "each site has to review the script again, for 2 rounds" in said
+    (job,) = list_jobs(federation.hub.jobs)
+    assert job.read_request().parse().spec.rounds == 1
+    assert "review" not in fedcore("resume", "study", "--detach")
 
 
 def test_a_site_that_has_not_replied_is_not_left_out_silently(fedcore):
