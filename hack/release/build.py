@@ -24,7 +24,7 @@ import tempfile
 from pathlib import Path
 
 from hack.release.commands import DIST, LOCK, ROOT, ReleaseError, require_programs, run
-from hack.release.staging import Destination, git_tag, release_notes, stage
+from hack.release.staging import Destination, git_tag, pin_chart, release_notes, stage
 from images.build import CHART_VALUES, IMAGES, chart_image, package_list_path, version
 
 ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
@@ -87,9 +87,10 @@ def build_packages(source: Path) -> None:
         wheel.unlink()
 
 
-def build_charts(source: Path) -> None:
-    """Package all charts."""
+def build_charts(source: Path, destination: Destination, image_tags: dict[str, str]) -> None:
+    """Package all charts, with the pushed images as their defaults."""
     for chart in sorted(source.glob("charts/*/Chart.yaml")):
+        pin_chart(chart.parent, destination, image_tags)
         run("helm", "package", chart.parent, "--destination", DIST)
 
 
@@ -151,9 +152,11 @@ def build_release(destination: Destination, image_options: list[str]) -> None:
     image_tags = push_images(destination.registry, image_options)
     with tempfile.TemporaryDirectory() as folder:
         source = Path(folder)
-        stage(source, destination, image_tags)
+        stage(source, destination)
+        # The source distribution has the charts. So it comes before they get the digests, which
+        # differ in a second attempt.
         build_packages(source)
-        build_charts(source)
+        build_charts(source, destination, image_tags)
         build_plugin(source, destination.downloads_url)
     (DIST / "NOTES.md").write_text(notes, encoding="utf-8")
 

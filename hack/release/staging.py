@@ -58,19 +58,14 @@ def charts_url(registry: str) -> str:
     return f"oci://{registry}/charts"
 
 
-def stage(folder: Path, destination: Destination, image_tags: Mapping[str, str]) -> None:
-    """Copy the files that Git tracks into a folder, and adapt them to the destination.
-
-    ``image_tags`` has ``TAG@DIGEST`` for each name, such as ``fedcore-operator``.
-    """
+def stage(folder: Path, destination: Destination) -> None:
+    """Copy the files that Git tracks into a folder, and adapt the READMEs to the destination."""
     tracked = subprocess.check_output(["git", "ls-files", "-z"], cwd=ROOT, text=True)
     for path in filter(None, tracked.split("\0")):
         (folder / path).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy2(ROOT / path, folder / path)
 
     charts = [file.parent for file in folder.glob("charts/*/Chart.yaml")]
-    for chart in charts:
-        pin_chart(chart, destination, image_tags)
     for package in (folder, folder / "studies", *charts):
         readme = package / "README.md"
         location = package.relative_to(folder).as_posix()
@@ -81,7 +76,8 @@ def stage(folder: Path, destination: Destination, image_tags: Mapping[str, str])
 def pin_chart(chart: Path, destination: Destination, image_tags: Mapping[str, str]) -> None:
     """Make the pushed images the defaults of a chart, and link it to its repository.
 
-    The digest is part of the tag, so that a user who sets another tag replaces both.
+    ``image_tags`` has ``TAG@DIGEST`` for each name, such as ``fedcore-operator``. The digest is
+    part of the tag, so that a user who sets another tag replaces both.
     """
 
     def pinned(image: re.Match[str]) -> str:

@@ -155,8 +155,7 @@ from pathlib import Path
 from hack.release import build, staging
 build.DIST = Path({str(tmp_path / "dist")!r})
 source = Path({str(tmp_path / "source")!r})
-tags = {{f"fedcore-{{name}}": "other" for name in build.CHART_VALUES}}
-staging.stage(source, staging.Destination({published.prefix!r}, {REPOSITORY_URL!r}), tags)
+staging.stage(source, staging.Destination({published.prefix!r}, {REPOSITORY_URL!r}))
 build.build_packages(source)
 """
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
@@ -176,7 +175,7 @@ def test_the_charts_name_their_images_by_digest_unless_a_tag_is_set(published, l
     with_gateway = rendered("fedcore", gateway)
     assert [name for name in SMALL_IMAGES if published.image(name) not in with_gateway] == []
     assert published.image("worker-numpy") in rendered("fedcore-site", "--set=policy=name: a")
-    assert 'fedcore-operator:own"' in rendered("fedcore", "--set=image.tag=own")
+    assert "fedcore-operator:own\n" in rendered("fedcore", "--set=image.tag=own")
 
 
 @pytest.fixture(scope="module")
