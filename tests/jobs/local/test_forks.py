@@ -123,8 +123,9 @@ def test_a_library_that_cannot_be_imported_is_named_by_the_check(runs):
 
 
 def test_a_module_beside_the_job_is_not_hidden_by_one_that_the_runner_has_imported(runs):
-    (runs.folder / "statistics.py").write_text("from steps_task import task\n")
-    done = runs.run("--rounds=1", "--workers=1", "--set=spec.task.entrypoint=statistics:task")
+    # The coordinator imports timeit, through prometheus_client. A worker does not.
+    (runs.folder / "timeit.py").write_text("from steps_task import task\n")
+    done = runs.run("--rounds=1", "--workers=1", "--set=spec.task.entrypoint=timeit:task")
     assert done.exit_code == 0, done.stderr
 
 

@@ -221,7 +221,7 @@ def test_an_interrupt_stops_a_run_that_can_be_continued(script, tmp_path):
         assert process.poll() is None
     process.send_signal(signal.SIGINT)
     out, err = process.communicate(timeout=HANG_SECONDS)
-    assert "Stopped run. " in out
+    assert "Stopped run. " in out, err
     assert err.endswith("KeyboardInterrupt\n")
     stopped = Run(tmp_path / "run")
     assert stopped.summary["phase"] == "Interrupted"
