@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.installation import is_analysis, is_own_code
-from fedcore._util.text import first_names
+from fedcore._util.text import count, first_names
 from fedcore.engine.welcome import make_welcome
 from fedcore.jobs.preparation import find_source_file, raise_problems
 from fedcore.protocol.sums import MAX_VALUES
@@ -114,8 +114,8 @@ def describe_new_review(before: Spec, after: Spec) -> str | None:
     if not runs_script_at_sites or after.rounds == before.rounds:
         return None
     return (
-        f"note: each site has to review the script again, for {after.rounds} rounds, and the job "
-        "has no finished model until those have ended"
+        f"note: each site has to review the script again, for {count(after.rounds, 'round')}, and "
+        "the job has no finished model until its new end"
     )
 
 
