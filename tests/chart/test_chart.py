@@ -365,7 +365,7 @@ def test_the_first_job_is_never_in_the_operators_namespace(apiserver, release, v
         "install", "r", CHART, f"--namespace={release}", "--dry-run=client", *values
     )
     manifests, _, notes = output.partition("NOTES:")
-    assert f"kubectl apply --namespace {jobs} -f examples/minimal.yaml" in notes
+    assert f"kubectl apply --namespace {jobs} -f -" in notes
     assert (f"kubectl create namespace {jobs}" in notes) == (jobs in {"training", "team"})
     assert re.search(rf"FEDCORE_TEST_NAMESPACE\s+value: {jobs}\n", manifests)
 

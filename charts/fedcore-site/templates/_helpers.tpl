@@ -32,10 +32,6 @@ annotations: {{ toJson . }}
 {{- if .Values.runCodeWithoutSandbox }}
   {{- $_ := set $policy "sandbox" (set ($policy.sandbox | default dict) "enabled" false) }}
 {{- end }}
-{{- $sandbox := $policy.sandbox | default dict }}
-{{- if and (gt (int .Values.gpus) 0) (dig "enabled" true $sandbox) (not $sandbox.devices) }}
-  {{- fail "gpus: the sandbox would hide them; list their devices under sandbox.devices in the policy (docs/guides/gpus.md)" }}
-{{- end }}
 {{- if and .Values.datasets (not .Values.data.claimName) (not .Values.extraVolumeMounts) }}
   {{- fail "datasets need a volume; set data.claimName, or extraVolumes and extraVolumeMounts" }}
 {{- end }}

@@ -1,3 +1,9 @@
+{{- if and (gt (int .Values.gpus) 0) (not .Values.runCodeWithoutSandbox) }}
+  {{- $sandbox := (fromYaml .Values.policy).sandbox | default dict }}
+  {{- if and (dig "enabled" true $sandbox) (not $sandbox.devices) }}
+    {{- fail "gpus: the sandbox would hide them; list their devices under sandbox.devices in the policy (docs/guides/gpus.md)" }}
+  {{- end }}
+{{- end }}
 apiVersion: v1
 kind: ConfigMap
 metadata: {{- include "site.metadata" . | nindent 2 }}
