@@ -96,7 +96,7 @@ test: $(VENV)/.dev bytecode ## Run the linter, the import rules and the fast lan
 lane-fast: $(VENV)/.dev ## Run the quick tests, and one real job for each kind of process
 	@$(PYTEST) $(GROUP) --numprocesses $(CORES) $(BY_FILE)
 
-lane-installations: $(VENV)/.dev ## Run the built wheels on conda-forge's Pythons, with the newest and the oldest dependencies, and a checkout without studies/
+lane-installations: $(VENV)/.dev optional ## Run the built wheels on conda-forge's Pythons, with the newest and the oldest dependencies, and a checkout without studies/
 	$(PYTEST) $(GROUP) --numprocesses 2 $(BY_FILE)
 
 lane-processes: $(VENV)/.dev optional bytecode ## Run the slower tests of privacy and consent, and the main stories with real processes
