@@ -94,7 +94,7 @@ def _find_logged_names(project: PreparedProject) -> set[str]:
     """Return the keywords of all calls of ``fedcore.log`` in the code that the sites get."""
     if project.archive is None or not project.for_sites:
         return set()
-    names = set()
+    names: set[str] = set()
     for name in project.archive.names:
         if not name.endswith(".py"):
             continue
