@@ -18,7 +18,8 @@ from typing import Any
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 LIBRARY = "fedcore/aggregation/tensors/_kernels.so"
-FLAGS = ["-O3", "-std=gnu11", "-ffp-contract=off", "-shared", "-fPIC"]
+FLAGS = ["-O3", "-std=gnu2x", "-ffp-contract=off", "-shared", "-fPIC"]
+"""``gnu2x`` is C23, under the name that compilers before GCC 14 also accept."""
 PLAIN = ["-DWIDEST="]
 """Fallback for compilers that fail to build a version for each kind of processor."""
 FALLBACK = "float32 sums and boosting will use numpy, which takes several times as long"

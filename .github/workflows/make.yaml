@@ -18,7 +18,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 300 # all random seeds take hours
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init --cgroupns=host
       # Nodes and image builds mount overlays, which cannot lie on the container's own overlay.
       volumes: ["/mnt/cache:/cache", "/mnt/tmp:/var/tmp", "/lib/modules:/lib/modules:ro"]
@@ -40,7 +40,7 @@ jobs:
           cache: false
       - uses: actions/setup-node@v5
         with:
-          node-version: 22
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2 # installs Pythons, Kubernetes, R and SeaweedFS for the tests
       - run: git config --global safe.directory "$PWD"
       - run: echo "$TARGET" | xargs make

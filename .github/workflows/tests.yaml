@@ -20,7 +20,7 @@ jobs:
         os: [ubuntu-24.04]
         python: ["3.11", "3.12", "3.13", "3.14"] # onnxruntime has no wheel for 3.15, which only lane-installations covers
         include:
-          - {os: macos-15, python: "3.12"}
+          - {os: macos-15, python: "3.14"}
     steps:
       - uses: actions/checkout@v5
         with:
@@ -29,7 +29,7 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       # With CI set, a test fails if the machine lacks an optional program.
-      - run: env -u CI make test
+      - run: env -u CI make test PYTHON=python3
 
   lanes:
     uses: ./.github/workflows/make.yaml

@@ -10,7 +10,7 @@ spec:
   securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
   containers:
     - name: results
-      image: public.ecr.aws/docker/library/python:3.12-slim      # any image with sleep and tar
+      image: public.ecr.aws/docker/library/python:3.14-slim      # any image with sleep and tar
       command: [sleep, "3600"]
       securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
       volumeMounts:

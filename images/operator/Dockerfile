@@ -1,6 +1,6 @@
 # The operator. Build from the repository's root; `make images` does.
 #   BASE_IMAGE  any image with Python >= 3.11, its venv module and libstdc++
-ARG BASE_IMAGE=docker.io/library/python:3.12-slim
+ARG BASE_IMAGE=docker.io/library/python:3.14-slim
 
 FROM ${BASE_IMAGE} AS build
 WORKDIR /src

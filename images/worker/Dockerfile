@@ -3,7 +3,7 @@
 #   TORCH_FROM  pypi: torch and torchvision from PyPI, with CUDA, about 6 GB;
 #               base: torch, torchvision and numpy of the base image, for example conda-forge's, in versions that pyproject.toml allows;
 #               none: only numpy
-ARG BASE_IMAGE=docker.io/library/python:3.12-slim
+ARG BASE_IMAGE=docker.io/library/python:3.14-slim
 
 FROM ${BASE_IMAGE} AS build
 ARG TORCH_FROM=pypi

@@ -1,6 +1,6 @@
 module fedcore.dev/coscheduler
 
-go 1.26.0
+go 1.27.0
 
 require (
 	k8s.io/component-base v0.35.4
