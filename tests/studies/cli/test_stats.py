@@ -58,7 +58,8 @@ def stays(seed, patients):
             "age": np.repeat(random.integers(20 + 10 * seed, 90, patients), 3),
             "temperature": [None, *random.normal(37, 0.5, 3 * patients - 1).round(1).tolist()],
             "sex": np.repeat(random.choice(["F", "M"], patients), 3),
-            "admitted": np.datetime64("2025-01-01") + random.integers(0, 365, 3 * patients),
+            "admitted": np.datetime64("2025-01-01")
+            + random.integers(0, 365, 3 * patients).astype("timedelta64[D]"),
         }
     )
 

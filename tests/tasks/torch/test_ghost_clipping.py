@@ -265,7 +265,7 @@ def example(name, dtype=torch.float64):
 
 
 # forward-mode differentiation uses it
-@pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated")
+@pytest.mark.filterwarnings("ignore:`torch.jit.script` is")
 @pytest.mark.parametrize(
     ("dtype", "tolerance"),
     [(torch.float64, 1e-11), (torch.float32, 1e-5)],

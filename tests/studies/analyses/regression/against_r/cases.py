@@ -176,7 +176,7 @@ def _draw_table(random):
         random.exponential(12 / np.exp(score)).astype(int).clip(max=60),
         random.randint(400, 800, size),
     )
-    admitted = np.datetime64("2020-01-01") + random.randint(0, 730, size)
+    admitted = np.datetime64("2020-01-01") + random.randint(0, 730, size).astype("timedelta64[D]")
     columns = {
         "site": site,
         "id": 1000 * site + random.randint(0, 90, size),
