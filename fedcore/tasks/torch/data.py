@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeAlias
 
@@ -17,6 +18,18 @@ Data: TypeAlias = "Sequence[Tensor] | Any"
 length whose items are samples, such as a `torch.utils.data.Dataset`, a Hugging Face dataset or a
 list.
 """
+
+
+def loader_start_method(workers: int) -> str | None:
+    """Return the ``multiprocessing_context`` of a `DataLoader` with that many processes.
+
+    Since Python 3.14, the default on Linux is a fork server. It would have to pickle the data, and
+    its processes would import PyTorch again in every epoch. So forks are used, as before 3.14.
+    """
+    if not workers:
+        return None
+    method = multiprocessing.get_start_method()
+    return "fork" if method == "forkserver" else method
 
 
 class TensorColumns:

@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader, Dataset, default_collate
 
 from fedcore.tasks.errors import NotPrivateError, describe_error
 from fedcore.tasks.torch.change_check import unchanged
-from fedcore.tasks.torch.data import TensorColumns
+from fedcore.tasks.torch.data import TensorColumns, loader_start_method
 from fedcore.tasks.torch.devices import to_device
 from fedcore.tasks.torch.private_gradients import RecordGradients, check_layers
 from fedcore.tasks.torch.state import for_training
@@ -246,6 +246,7 @@ class _RecordLoader(Dataset):  # type: ignore[type-arg]  # its items are batches
                 sampler=to_load,
                 collate_fn=_as_is,
                 num_workers=workers,
+                multiprocessing_context=loader_start_method(workers),
                 generator=torch.Generator().manual_seed(seed),
             )
         else:

@@ -35,7 +35,7 @@ from fedcore.tasks.stall_clock_reset import report_progress
 from fedcore.tasks.task import Evaluated, Trained, Weights, Work
 from fedcore.tasks.torch.batch_outputs import BatchOutput, cut_batches
 from fedcore.tasks.torch.checkpoint import TrainingState, count_saved_steps
-from fedcore.tasks.torch.data import Data, LazyData, TensorColumns
+from fedcore.tasks.torch.data import Data, LazyData, TensorColumns, loader_start_method
 from fedcore.tasks.torch.devices import to_device, worker_device
 from fedcore.tasks.torch.fedprox import ProximalTerm
 from fedcore.tasks.torch.memory import (
@@ -624,6 +624,7 @@ class TorchTask:
                 batch_sampler=[indices.tolist() for indices in batches],
                 collate_fn=self._collate,
                 num_workers=self._loader_workers,
+                multiprocessing_context=loader_start_method(self._loader_workers),
                 generator=torch.Generator().manual_seed(seed),
             )
         for indices, batch in zip(batches, loaded, strict=True):

@@ -86,8 +86,14 @@ class Unreadable(list):
         return super().__getitem__(index)
 
 
-def make(module=network, data=(INPUTS, LABELS), loss=functional.cross_entropy, **more):
-    return PrivateTorchTask(
+def make(
+    module=network,
+    data=(INPUTS, LABELS),
+    loss=functional.cross_entropy,
+    task_type=PrivateTorchTask,
+    **more,
+):
+    return task_type(
         module=module,
         optimizer=lambda p: torch.optim.SGD(p, lr=1),
         loss=loss,
@@ -314,6 +320,23 @@ def test_a_record_that_cannot_be_loaded_does_not_show(loader_workers):
         torch.arange(21) != 3,
     )
     assert step(task) == pytest.approx(step(make(data=(INPUTS[others], LABELS[others]))), abs=1e-4)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+@pytest.mark.linux
+@pytest.mark.parametrize("task_type", [TorchTask, PrivateTorchTask])
+def test_loader_processes_read_data_that_cannot_be_pickled(task_type):
+    class Local(list):
+        pass
+
+    def train(loader_workers):
+        data = Local(zip(INPUTS, LABELS, strict=True))
+        task = make(data=data, task_type=task_type, loader_workers=loader_workers)
+        if task_type is PrivateTorchTask:
+            return step(task)
+        return flat(task.train(task.initial_weights(0), Work(1, 0, 1)).weights)
+
+    assert train(1) == pytest.approx(train(0), abs=1e-6)
 
 
 def test_a_record_that_exhausts_the_memory_is_skipped_with_an_explanation():
