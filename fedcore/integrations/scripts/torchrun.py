@@ -24,7 +24,8 @@ _MARKER_VARIABLE = "FEDCORE_SCRIPT_MARKER"
 loop is refused."""
 _UNREACHABLE = (
     "the training loop runs in a child process of the script, which cannot reach the job; "
-    "instead of mp.spawn, set task.script.processes"
+    "instead of mp.spawn, set task.script.processes. If a DataLoader has started that process, "
+    'put the script\'s code under `if __name__ == "__main__":`'
 )
 
 

@@ -20,6 +20,7 @@ from fedcore.integrations.scripts.worker_side.task import load_script
 from fedcore.tasks import Context, Work
 from fedcore.tasks.errors import TaskSetupError
 from fedcore.worker.pipeline import OrderPipeline
+from support.main_guard import with_main_guard
 from tests.integrations.scripts.test_scripts import DISTRIBUTED
 from tests.reference.harness import Cluster, Killed, run_job
 from tests.reference.jobs import Faults, Scenario
@@ -205,9 +206,8 @@ def test_a_write_outside_the_copy_is_denied_with_advice(tmp_path, write):
 @pytest.mark.long
 @pytest.mark.torch
 def test_torchrun_and_the_workers_of_a_loader_can_run_confined(tmp_path):
-    project = create_project(
-        tmp_path, DISTRIBUTED.replace("4 // ranks,", "4 // ranks, num_workers=1,")
-    )
+    script = DISTRIBUTED.replace("4 // ranks,", "4 // ranks, num_workers=1,")
+    project = create_project(tmp_path, with_main_guard(script))
     task = start_baseline(project, processes="2")
     assert task.train(task.initial_weights(0), Work(1, 0, 1)).samples == 16
 

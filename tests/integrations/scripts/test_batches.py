@@ -163,7 +163,8 @@ def assert_same_rows_despite_faults(tmp_path, monkeypatch, setup):
 @pytest.mark.slow
 @pytest.mark.parametrize("persistent", [False, True])
 def test_a_restart_changes_no_row_of_loader_processes(tmp_path, monkeypatch, persistent):
-    setup = f"loader = DataLoader(rows, 2, True, num_workers=2, persistent_workers={persistent})"
+    processes = f"num_workers=2, persistent_workers={persistent}, multiprocessing_context='fork'"
+    setup = f"loader = DataLoader(rows, 2, True, {processes})"
     restarted = run(tmp_path / "job", setup, restarts={4})
     assert restarted.accepted == alone(tmp_path / "alone", monkeypatch, setup)
 

@@ -8,9 +8,10 @@ from safetensors.numpy import load_file
 
 from fedcore.integrations.scripts.messages import ScriptJob
 from fedcore.integrations.scripts.torchrun import launcher_variables, requested_processes
-from fedcore.tasks import WorkTerms
+from fedcore.tasks import Work, WorkTerms
 from fedcore.tasks.errors import InvalidParameterError, TaskRefusedError
 from support import warm
+from support.main_guard import with_main_guard
 from tests.integrations.scripts.test_scripts import start
 
 JOB = """
@@ -42,6 +43,25 @@ if __name__ == "__main__":
     child = multiprocessing.get_context(sys.argv[1]).Process(target=train)
     child.start()
     child.join()
+"""
+# The fork server is the default since Python 3.14.
+LOADS_IN_PROCESSES = """
+import numpy as np, fedcore
+from torch.utils.data import DataLoader, Dataset
+
+class Rows(Dataset):
+    def __len__(self):
+        return 4
+
+    def __getitem__(self, row):
+        return row
+
+def main():
+    model = {"w": np.zeros(1)}
+    loader = DataLoader(Rows(), num_workers=1, multiprocessing_context="forkserver")
+    for epoch in fedcore.epochs(2, model, samples=4):
+        model["w"] += sum(batch.item() for batch in loader)
+
 """
 
 
@@ -122,8 +142,24 @@ def test_local_workers_run_one_process_under_torchrun_on_their_own_gpus(tmp_path
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["spawn", "fork"])
+@pytest.mark.parametrize("method", ["spawn", "fork", "forkserver"])
 def test_a_loop_in_a_child_process_is_refused_before_it_trains(tmp_path, method):
     with pytest.raises(TaskRefusedError, match=r"cannot reach the job.*task\.script\.processes"):
         start(tmp_path, TRAINS_IN_CHILD, {"args": method})
     assert not (tmp_path / "trained").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.torch
+def test_a_script_that_its_loader_processes_run_again_is_told_of_the_guard(tmp_path):
+    task, _ = start(tmp_path, LOADS_IN_PROCESSES + "main()")
+    with pytest.raises(TaskRefusedError, match='under `if __name__ == "__main__":`'):
+        task.train(task.initial_weights(0), Work(1, 0, 1))
+
+
+@pytest.mark.slow
+@pytest.mark.torch
+def test_loader_processes_find_the_classes_of_a_guarded_script(tmp_path):
+    task, _ = start(tmp_path, LOADS_IN_PROCESSES + with_main_guard("main()"))
+    trained = task.train(task.initial_weights(0), Work(1, 0, 1))
+    assert trained.weights["w"].tolist() == [0 + 1 + 2 + 3]

@@ -12,6 +12,7 @@ from fedcore.client.activity import Activity
 from fedcore.protocol.messages import BaselineOrder, MetricBounds, PrivacyPlan
 from fedcore.simulation.baselines.trainer import BaselineTrainer
 from support.isolated import BASE, EVALUATE, FINISH, ProjectRun, assert_same_result
+from support.main_guard import with_main_guard
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
@@ -154,7 +155,8 @@ def test_the_baseline_of_a_script(tmp_path):
 
 @pytest.mark.torch
 def test_a_script_with_loader_workers(tmp_path):
-    assert_same_result(tmp_path, "train.py", _TORCH_SCRIPT.format(setup=_LOADER_WORKERS))
+    script = with_main_guard(_TORCH_SCRIPT.format(setup=_LOADER_WORKERS))
+    assert_same_result(tmp_path, "train.py", script)
 
 
 @pytest.mark.torch
