@@ -43,7 +43,8 @@ class Scenario:
     @property
     def epoch_seconds(self) -> NDArray[Any]:
         """The duration of an epoch at each site, relative to the first one."""
-        return np.multiply(self.sizes, self.slowdowns) / self.sizes[0]
+        seconds: NDArray[Any] = np.multiply(self.sizes, self.slowdowns) / self.sizes[0]
+        return seconds
 
 
 _OWN_DIGITS = Scenario(alpha=1000, slow_own_digits=True)

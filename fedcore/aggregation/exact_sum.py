@@ -507,7 +507,8 @@ def _blocks_of(raw: Raw, blocks: NDArray[Any]) -> Raw:
     """
     complete, remainder = _split_blocks(raw)
     if not blocks.size or blocks[-1] < len(complete):
-        return np.take(complete, blocks, axis=0)
+        taken: Raw = np.take(complete, blocks, axis=0)
+        return taken
     padded = np.zeros((1, BLOCK_VALUES), raw.dtype)
     padded[0, : remainder.size] = remainder
     return np.concatenate([complete[blocks[:-1]], padded])

@@ -187,7 +187,7 @@ def logsumexp(scores: NDArray[np.float64]) -> NDArray[np.float64]:
     """Return log(sum(exp(row))) of each row of float64 scores of shape (n, k), without overflow."""
     largest = np.nan_to_num(scores.max(1), neginf=0.0, posinf=0.0)
     with np.errstate(divide="ignore", over="ignore"):
-        return largest + np.log(np.exp(scores - largest[:, None]).sum(1))  # type: ignore[no-any-return]
+        return largest + np.log(np.exp(scores - largest[:, None]).sum(1))
 
 
 def sigmoid(logits: NDArray[np.float64]) -> NDArray[np.float64]:

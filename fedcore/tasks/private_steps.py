@@ -172,7 +172,8 @@ class PrivateSteps:
         arrays = {name: np.asarray(array, np.float64) for name, array in gradients.items()}
         with np.errstate(over="ignore"):
             squared_norms = sum(_squared_norms(array) for array in arrays.values())
-        factors = self.clip_factors(np.sqrt(squared_norms), indices)
+        norms = np.asarray(np.sqrt(squared_norms))
+        factors = self.clip_factors(norms, indices)
 
         # Leave skipped records out, because 0 times NaN would reveal them.
         included = factors > 0
@@ -376,6 +377,7 @@ def _patient_sampler(patients: NDArray[np.intp]) -> _Sampler:
         lengths = run_lengths[drawn]
         shifts = run_ends[drawn] - np.cumsum(lengths)
         positions = np.arange(lengths.sum()) + np.repeat(shifts, lengths)
-        return np.sort(records_by_patient[positions])
+        records: NDArray[np.int64] = records_by_patient[positions]
+        return np.sort(records)
 
     return draw

@@ -103,7 +103,7 @@ class Handover:
         what should be the same in all, so that the worker can compare them. A single process
         returns an empty string.
         """
-        weights = self._model.weights()
+        weights: dict[str, Any] = self._model.weights()  # arrays or shards
         if self._model.is_sharded:
             self._files.write_shards(weights | extra, is_first=self._is_first_process())
         elif self._is_first_process():

@@ -13,6 +13,8 @@ from fedcore_studies.analyses.boosting.trees import NODE_FIELDS, iterations
 from fedcore_studies.analyses.tables.encoding import DESCRIPTION, ModelDescription
 
 if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
     from fedcore.tasks.task import Weights
 
 _NO_PARENT = 2**31 - 1
@@ -105,7 +107,7 @@ def to_xgboost(weights: Weights) -> str:
 @lru_cache(maxsize=2048)  # the strategy exports the whole model after each iteration
 def _write_trees(fields: tuple[bytes, ...], count: int, outputs: int, features: int) -> list[str]:
     """Return the JSON of an iteration's trees, given the bytes of its ``count`` nodes."""
-    nodes = {
+    nodes: dict[str, NDArray[Any]] = {
         name: np.frombuffer(field, dtype)
         for (name, dtype), field in zip(NODE_FIELDS.items(), fields, strict=True)
     }

@@ -38,7 +38,7 @@ class BoostingOptions:
         self.description = description
         self.numeric_features = np.flatnonzero(description.category_counts == 0)
         self.max_depth = parameters.integer("maxDepth", 6, at_least=1, at_most=MAX_DEPTH)
-        needed_bins = description.category_counts.max(initial=2)
+        needed_bins = int(description.category_counts.max(initial=2))
         self.max_bins = parameters.integer("maxBins", 256, at_least=needed_bins, at_most=1024)
         self.validation_fraction = parameters.number("validationFraction", 0.0, at_least=0, below=1)
 

@@ -25,7 +25,7 @@ def new_layers(sizes: Sequence[int], seed: int) -> Weights:
     and Bengio (AISTATS 2010).
     """
     random = np.random.default_rng(seed)
-    weights = {}
+    weights: dict[str, NDArray[np.float32]] = {}
     for number, (inputs, outputs) in enumerate(pairwise(sizes)):
         bound = np.sqrt(6 / (inputs + outputs))
         weight = random.uniform(-bound, bound, (inputs, outputs))

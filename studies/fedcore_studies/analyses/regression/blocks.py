@@ -23,10 +23,10 @@ BLOCK_ROWS = 4096
 
 @dataclass(frozen=True, slots=True)
 class LazyMatrix:
-    """A float64 matrix whose rows are computed whenever a slice or integers index them."""
+    """A matrix of float64 or bool whose rows are computed when a slice or integers index them."""
 
     count: int
-    compute: Callable[[Any], Floats]
+    compute: Callable[[Any], NDArray[Any]]
 
     def __len__(self) -> int:
         return self.count

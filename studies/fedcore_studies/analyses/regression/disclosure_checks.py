@@ -159,7 +159,7 @@ def _check_strata(frame: ModelFrame) -> None:
     sizes = _people_by_cell(frame.rows, frame.stratum)
     if len(sizes) > MAX_LEVELS:
         raise DisclosureRiskError(f"there are more than {MAX_LEVELS} strata", DataRule.LEVELS, name)
-    _require(frame.rows, sizes.min(), "a stratum has", DataRule.STRATUM, name)
+    _require(frame.rows, int(sizes.min()), "a stratum has", DataRule.STRATUM, name)
 
 
 def _check_categories(frame: ModelFrame) -> None:
@@ -173,7 +173,7 @@ def _check_categories(frame: ModelFrame) -> None:
     for indexes in _list_categorical_terms(frame):
         name = name_term(frame.formula, indexes)
         cells = number_cells([frame.predictors[index] for index in indexes], len(rows))
-        smallest = _people_by_cell(rows, cells).min()
+        smallest = int(_people_by_cell(rows, cells).min())
         _require(rows, smallest, f"a category of {name} has", DataRule.CATEGORY, name)
         _check_weighted_cells(rows, cells, f"a category of {name}")
 

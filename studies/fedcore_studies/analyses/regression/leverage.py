@@ -96,7 +96,8 @@ class ColumnSpace:
         return with_constant(self._columns[block], self.means)
 
     def _basis(self, block: RowIndex) -> Floats:
-        return self._centered(block) @ self._to_basis
+        basis: Floats = self._centered(block) @ self._to_basis
+        return basis
 
     def combine(self, centered: Floats, coefficients: Floats, center: Floats) -> Floats:
         """Return ``(columns - center) @ coefficients`` for a block, as float64 of shape (rows,).

@@ -71,7 +71,8 @@ def invert(matrix: Floats) -> Floats | None:
         root: Floats = np.linalg.inv(np.linalg.cholesky(matrix / scale / scale[:, None])) / scale
     except np.linalg.LinAlgError:
         return None
-    return root.T @ root
+    inverse: Floats = root.T @ root
+    return inverse
 
 
 def sandwich(inverse: Floats, products: Floats, scores: int, model: str, errors: str) -> Floats:
@@ -79,7 +80,7 @@ def sandwich(inverse: Floats, products: Floats, scores: int, model: str, errors:
 
     Like the inverse information and the products of the scores, it is float64 of shape (n, n).
     """
-    covariance = inverse @ products @ inverse
+    covariance: Floats = inverse @ products @ inverse
     # R's sandwich::vcovCL(type = "HC0") has this factor, and survival::coxph has none.
     if errors == "clustered" and model != "cox":
         covariance *= scores / (scores - 1)

@@ -47,7 +47,8 @@ def predict(
     ]
     factors = [parameter["factors"] for parameter in description["parameters"]]
     with np.errstate(all="ignore"):
-        linear = design_matrix(factors, values, len(table)) @ np.asarray(coefficients, np.float64)
+        design = design_matrix(factors, values, len(table))
+        linear: NDArray[np.float64] = design @ np.asarray(coefficients, np.float64)
         for offset in description["offsets"]:
             linear += _compute(offset, table)
         for column in (*values, linear):

@@ -73,4 +73,5 @@ class RowWeighting:
             raise DataRuleError("the treatment must be 0 or 1", DataRule.VALUES, "propensity")
         check_frame(frame)
         log_odds = self._fit.linear_predictor(rows, self._formula)
-        return 1 + np.exp(np.where(frame.outcome == 1, -log_odds, log_odds))
+        weights: Floats = 1 + np.exp(np.where(frame.outcome == 1, -log_odds, log_odds))
+        return weights

@@ -65,7 +65,7 @@ def form_clusters(values: Array, people: Array, min_count: int) -> list[Cluster]
     levels, rows = np.unique(values, return_counts=True)
     codes, holders = count_holders(values, people)
     if min_count == 1:
-        return list(map(Cluster, levels, rows, rows, holders))
+        return list(map(Cluster, levels, rows.tolist(), rows.tolist(), holders))
 
     # A common value is its own cluster: the mean of nine zeros and one other value reveals that.
     is_common = holders >= min_count
