@@ -8,6 +8,7 @@ from abc import ABC, abstractmethod
 from datetime import UTC, datetime
 from http.client import HTTPException
 from typing import TYPE_CHECKING
+from urllib.error import HTTPError
 from urllib.request import ProxyHandler, build_opener
 
 from fedcore._util.text import count, first_names, natural_order
@@ -230,5 +231,8 @@ def _read_progress(address: str) -> Progress | None:
     try:
         with opener.open(f"{address}/progress", timeout=_ANSWER_SECONDS) as response:
             return Progress.model_validate_json(response.read())
+    except HTTPError as refusal:
+        refusal.close()  # it holds the connection
+        return None
     except (OSError, ValueError, HTTPException):
         return None

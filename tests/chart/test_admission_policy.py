@@ -248,7 +248,10 @@ def test_the_operator_may_create_no_jobs_but_those_of_helm_test(release, apiserv
     for changes in (
         {"task": {"entrypoint": "fedcore.tasks.mnist:numpy_task"}},
         {"strategy": {"entrypoint": "own:Strategy"}},
-        {"workers": {"replicas": 2, "sites": [{"name": "hospital", "indexes": "0"}]}},
+        {
+            "workers": {"replicas": 2, "sites": [{"name": "hospital", "indexes": "0"}]},
+            "security": {"secureAggregation": {"mode": "off"}},
+        },
     ):
         other = {**job, "spec": job["spec"] | changes}
         assert "jobs of helm test" in release.refusal(other), changes

@@ -4,7 +4,6 @@ How each is called, and when it is ready.
 """
 
 import ssl
-import urllib.request
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,6 +12,7 @@ from fedcore._util.process.addresses import host_port
 from tests.cluster.credentials import Authority
 from tests.cluster.machine import Machine
 from tests.cluster.network import Addresses
+from tests.support.answers import answers_ok
 from tests.support.waiting import eventually
 
 NODE_GRACE = "16s"
@@ -92,13 +92,7 @@ class ApiServer:
         context.load_cert_chain(certificate, key)
 
         def ready() -> bool:
-            try:
-                with urllib.request.urlopen(
-                    f"{self.url}/readyz", timeout=2, context=context
-                ) as answer:
-                    return bool(answer.status == 200)
-            except OSError:
-                return False
+            return answers_ok(f"{self.url}/readyz", 2, context)
 
         eventually(ready, "API server", log=log)
 

@@ -4,7 +4,6 @@ its own.
 
 import json
 import textwrap
-import urllib.request
 from pathlib import Path
 
 from fedcore._util.process.addresses import host_port
@@ -15,6 +14,7 @@ from tests.cluster.network import Addresses
 from tests.cluster.packages import search_path
 from tests.cluster.sandbox import SANDBOX_IMAGE, sandbox_archive
 from tests.cluster.slots import Slot, control_groups
+from tests.support.answers import answers_ok
 from tests.support.waiting import eventually
 
 POLICIES_HEALTH_PORT = 20244
@@ -100,11 +100,7 @@ def start_policies(machine: Machine, number: int, server: ApiServer, addresses: 
     url = f"http://{host_port(addresses.node(number), POLICIES_HEALTH_PORT)}/healthz"
 
     def enforces() -> bool:
-        try:
-            with urllib.request.urlopen(url, timeout=2) as answer:
-                return bool(answer.status == 200)
-        except OSError:
-            return False
+        return answers_ok(url, 2)
 
     eventually(enforces, f"network policies of {machine.name}", log=machine.home / "router.log")
 

@@ -20,6 +20,7 @@ from typing import Any
 from tests.cluster.apiserver import guard
 from tests.cluster.build import programs
 from tests.cluster.cluster import LocalCluster
+from tests.support.answers import answers_ok
 from tests.support.limits import HANG_SECONDS
 from tests.support.ports import free_port
 from tests.support.waiting import eventually
@@ -59,11 +60,7 @@ class Registry:
 
     def answers(self) -> bool:
         """Whether it can be used."""
-        try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{self.port}/v2/", timeout=5) as answer:
-                return bool(answer.status == 200)
-        except OSError:
-            return False
+        return answers_ok(f"http://127.0.0.1:{self.port}/v2/", 5)
 
     def offer(self, cluster: LocalCluster) -> None:
         """Let every node pull from it."""

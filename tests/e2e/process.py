@@ -112,7 +112,8 @@ class Operator:
             ) as answer:
                 return answer.status, answer.read().decode().strip()
         except urllib.error.HTTPError as refused:
-            return refused.code, refused.read().decode().strip()
+            with refused:
+                return refused.code, refused.read().decode().strip()
         except OSError:
             return 0, ""
 

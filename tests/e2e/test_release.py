@@ -5,7 +5,6 @@ user who has only what they have published.
 import os
 import subprocess
 import sys
-import urllib.request
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,6 +15,7 @@ import yaml
 from hack.release.commands import DIST, LOCK
 from hack.release.staging import git_tag
 from images.build import IMAGES, version
+from support.answers import answers_ok
 from support.limits import HANG_SECONDS
 from support.ports import free_port
 from support.waiting import eventually
@@ -59,11 +59,7 @@ class Published:
 
 
 def answers(url):
-    try:
-        urllib.request.urlopen(url, timeout=HANG_SECONDS).close()
-    except OSError:
-        return False
-    return True
+    return answers_ok(url, HANG_SECONDS)
 
 
 @contextmanager
