@@ -190,7 +190,7 @@ def _draw_table(random):
         "entry": entry / 10,
         "exit": (entry + days) / 10,
         "admitted": admitted,
-        "left": admitted + days,
+        "left": admitted + days.astype("timedelta64[D]"),
     }
     choices = {
         "dose": [0.1, 0.3, 2],
