@@ -118,10 +118,14 @@ class SplitFinder:
         """Return the Newton step for sums of shape (..., 2), as float64 of shape (...); 0 where the
         Hessian is too small.
         """
+        return np.where(self._is_enough(sums), self._newton_step(sums), 0.0)
+
+    def _newton_step(self, sums: NDArray[np.int64]) -> NDArray[np.float64]:
+        """Return the step even where the Hessian is too small for a leaf; 0 where it is 0."""
         gradient = sums[..., 0] * self._units[0]
         hessian = sums[..., 1] * self._units[1]
         steps = np.zeros(np.shape(hessian))
-        np.divide(-gradient, hessian + self._l2, out=steps, where=self._is_enough(sums))
+        np.divide(-gradient, hessian + self._l2, out=steps, where=hessian > 0)
         return steps
 
     def best_split(self, histogram: NDArray[np.int64], min_gain: float) -> BestSplit | None:
@@ -130,10 +134,11 @@ class SplitFinder:
         ``histogram`` is int64 of shape (bins, 2).
         """
         # 1. Order the categories of each feature by weight, so that a range of them is split off.
+        # As in XGBoost 3.4, that includes categories too small for a leaf of their own.
         order = np.arange(len(histogram))
         total = self.total(histogram)
         for bins in self._sorted:
-            order[bins] = bins[np.argsort(self.weight(histogram[bins]), kind="stable")]
+            order[bins] = bins[np.argsort(self._newton_step(histogram[bins]), kind="stable")]
         ordered = histogram.take(order, 0) if self._sorted else histogram
 
         # 2. Find the candidate with the highest gain.
