@@ -450,7 +450,7 @@ static INLINE double score(uint64_t gradients, uint64_t hessians, const double *
     return double_of((bits & enough) | (0xfff0000000000000u & ~enough)); /* else minus infinity; a branch would prevent vectorization */
 }
 
-/* Return the first of the best candidate splits (splits.py) and store its gain, or return -1 if none exceeds `*gain`. `below` receives the
+/* Return the first of the best candidate splits (split_candidates.py) and store its gain, or return -1 if none exceeds `*gain`. `below` receives the
  * running sums of the bins. `limits` has the units of gradient and Hessian, the penalty, and the smallest Hessian. */
 WIDEST int64_t fedcore_best_split(double *restrict gain, Pair *restrict below, const Pair *restrict histogram, const uint64_t *restrict total,
                                   const int64_t *restrict candidates, const double *restrict limits, int64_t bins, int64_t count)

@@ -198,7 +198,7 @@ class SplitFinder:
         small.
         """
         gradient = sums[..., 0] * self._units[0]
-        return np.where(self._is_enough(sums), -self.weight(sums) * gradient, -np.inf)
+        return np.where(self._is_enough(sums), -self._newton_step(sums) * gradient, -np.inf)
 
 
 def _right_sums(below: NDArray[np.int64], start: Any, stop: Any, missing: Any) -> NDArray[np.int64]:
