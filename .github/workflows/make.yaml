@@ -30,17 +30,17 @@ jobs:
       matrix:
         target: ${{ fromJSON(inputs.targets) }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
           fetch-depth: 0 # shard-cluster-upgrade builds an earlier commit
-      - uses: actions/setup-go@v6
+      - uses: actions/setup-go@v7
         with:
           go-version-file: tests/cluster/components/tools/go.mod
           cache: false
-      - uses: actions/setup-node@v5
+      - uses: actions/setup-node@v7
         with:
           node-version: 26
-      - uses: mamba-org/setup-micromamba@v2 # installs Pythons, Kubernetes, R and SeaweedFS for the tests
+      - uses: mamba-org/setup-micromamba@v3 # installs Pythons, Kubernetes, R and SeaweedFS for the tests
       - run: git config --global safe.directory "$PWD"
       - run: echo "$TARGET" | xargs make

@@ -22,10 +22,10 @@ jobs:
         include:
           - {os: macos-15, python: "3.14"}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version: ${{ matrix.python }}
       # With CI set, a test fails if the machine lacks an optional program.
