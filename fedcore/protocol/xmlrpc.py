@@ -154,18 +154,6 @@ class Credential:
     secret: str = field(repr=False)
 
 
-def parse_call(body: bytes) -> MethodCall:
-    """Parse a whole ``methodCall``.
-
-    Raises
-    ------
-    InvalidXmlError
-        For any other bytes.
-    """
-    reader = _parse(body, "methodCall")
-    return MethodCall(reader.method, reader.params)
-
-
 def parse_response(body: bytes) -> Any:
     """Return the value of a ``methodResponse``.
 
@@ -176,7 +164,7 @@ def parse_response(body: bytes) -> Any:
     InvalidXmlError
         The bytes are not a response.
     """
-    reader = _parse(body, "methodResponse")
+    reader = _read_response(body)
     if reader.fault is not None:
         match reader.fault:
             case {"faultCode": int(code), "faultString": str(message)}:
@@ -253,9 +241,9 @@ _REGISTER = "fedcore.register"
 _PIECE_BYTES = 64 * 1024
 
 
-def _parse(body: bytes, root: str) -> _DocumentReader:
-    """Parse a whole document whose root element must be ``root``."""
-    document = _Document(root)
+def _read_response(body: bytes) -> _DocumentReader:
+    """Parse a whole ``methodResponse``."""
+    document = _Document("methodResponse")
     parsed_bytes = _feed_first_base64(document, body)
     view = memoryview(body)
     for start in range(parsed_bytes, len(body), _PIECE_BYTES):

@@ -18,7 +18,6 @@ from fedcore.protocol.xmlrpc import (
     encode_call,
     encode_fault,
     encode_response,
-    parse_call,
     parse_response,
 )
 
@@ -39,6 +38,12 @@ VALUES = st.recursive(
         | st.dictionaries(TEXT.filter(lambda t: len(t) < 100), inner, max_size=4)
     ),
 )
+
+
+def parse_call(body):
+    parser = CallParser()
+    parser.feed(body)
+    return parser.close()
 
 
 def call(inner):
@@ -70,6 +75,12 @@ def test_call_of_the_standard_library_with_base64_in_lines_is_parsed():
     assert parse_call(body) == MethodCall(
         "fedcore.submit", ["s", 3, {"weights": blob, "list": [1, 2.5, True]}]
     )
+
+
+def test_response_of_the_standard_library_with_base64_in_lines_is_parsed():
+    blob = os.urandom(100_000)
+    body = xmlrpc.client.dumps(({"weights": blob, "round": 3},), methodresponse=True).encode()
+    assert parse_response(body) == {"weights": blob, "round": 3}
 
 
 def test_base64_is_encoded_as_one_line():
