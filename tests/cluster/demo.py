@@ -1,6 +1,6 @@
 """``make demo ON=test-cluster``: the demo where no public image can be pulled.
 
-The test cluster replaces kind, and Debian's Python and Prometheus replace the public images. The
+The test cluster replaces kind, and the test bases replace the public images. The
 API server checks Grafana's manifest, but Grafana does not run.
 """
 

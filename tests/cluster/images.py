@@ -73,8 +73,11 @@ class Base:
         return f"localhost/fedcore-test-base:{digest[:12]}"
 
 
-PYTHON = Base(("python3", "python3-venv", "libstdc++6", "ca-certificates", "apt"))
-"""Like the default base, it has apt, with which the worker's Dockerfile installs bubblewrap."""
+PYTHON_VERSION = (ROOT / ".python-version").read_text(encoding="utf-8").strip()
+PYTHON = Base(("libstdc++6", "ca-certificates", "apt"), (f"python={PYTHON_VERSION}",))
+"""Stands for the default base. It has the same version of Python, and apt, with which the worker's
+Dockerfile installs bubblewrap.
+"""
 PROMETHEUS = Base(("prometheus",))
 """What scrapes jobs in tests; Debian's package is all of the image."""
 HAPROXY = Base(("haproxy",))
