@@ -58,7 +58,7 @@ Argument: a list of the path of the role's values, the name of its container, an
 {{- range $spec.containers -}}
 {{- if eq .name $role -}}
 {{- $misplaced = concat $misplaced (keys (pick . "image" "resources" "env")) -}}
-{{- range .volumeMounts }}{{ if regexMatch "^/(etc|var/lib|run|srv)/fedcore(/|$)" (clean .mountPath) }}{{ $reserved = append $reserved .mountPath }}{{ end }}{{ end -}}
+{{- range .volumeMounts }}{{ if regexMatch "^/((etc|var/lib|run|srv)/fedcore|srv/fedcore-runtime)(/|$)" (clean .mountPath) }}{{ $reserved = append $reserved .mountPath }}{{ end }}{{ end -}}
 {{- else if not .image -}}
 {{- fail (printf "%s.template: the container %s has no image; FedCore's own is called %s" $path .name $role) -}}
 {{- end -}}
