@@ -140,7 +140,8 @@ class WorkerPolicy(SitePolicy):
         # coordinator could shrink all updates but one, which the sum would then reveal.
         pinned: dict[str, Any] = {"planned_epochs": None}
         if is_script(entrypoint):
-            pinned["planned_epochs"] = self.limits.rounds * self.limits.epochs
+            planned_rounds = max(self.limits.rounds, 1)  # a job that only evaluates has none
+            pinned["planned_epochs"] = planned_rounds * self.limits.epochs
 
         # A task may divide its rows by the number of workers, so a large one could single out a
         # few. With masks, `admit` checks that number instead. For an evaluator, the gate does.

@@ -155,6 +155,18 @@ def test_an_honest_offer_agrees_with_what_its_members_sign(workload, epochs):
     assert pinned.planned_epochs == spec.planned_epochs == 2 * epochs
 
 
+def test_a_script_that_only_evaluates_is_told_of_one_round():
+    job = {
+        "task": {"script": {"path": "a.py"}, "initialWeights": "initial.safetensors"},
+        "workers": {"replicas": 1, "evaluators": 1, "sites": [{"name": "a", "indexes": "0"}]},
+    }
+    spec = Spec.model_validate_json(json.dumps(job))
+    offer = Offer.of(spec, spec.workers.sites[0], uid="0", name="study-7", coordinator_key="")
+    assert offer.rounds == 0
+    pinned = narrowed(offer).pin("a.py", make_welcome(spec, "run"))
+    assert pinned.work_terms.planned_epochs == spec.planned_epochs == 1
+
+
 def test_an_approval_covers_a_new_field_of_an_offer():
     class Extended(Offer):
         added: int
