@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import secrets
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from itertools import chain, islice, tee
@@ -27,7 +28,7 @@ from fedcore.tasks.torch.state import for_training
 from fedcore.tasks.torch.task import TorchTask
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable, Iterable, Iterator
+    from collections.abc import Generator, Hashable, Iterable, Iterator
 
     from numpy.typing import ArrayLike, NDArray
 
@@ -195,11 +196,13 @@ class PrivateTorchTask(TorchTask):
         # has.
         batches, batches_to_load = tee(_split(indices, microbatch_size) for indices in steps)
         loaded = records.prefetch(chain.from_iterable(batches_to_load), self._loader_workers, seed)
-        # Only the optimizer may change a trainable parameter, and it steps during the yield.
-        for microbatches in batches:
-            with unchanged(module, trainable=True):
-                gradients.set_gradients(islice(loaded, len(microbatches)))
-            yield steps.batch_size, math.nan
+        # Closing ends the loader's processes, which the traceback of a failed record would keep.
+        with closing(loaded):
+            # Only the optimizer may change a trainable parameter, and it steps during the yield.
+            for microbatches in batches:
+                with unchanged(module, trainable=True):
+                    gradients.set_gradients(islice(loaded, len(microbatches)))
+                yield steps.batch_size, math.nan
 
 
 def _split(indices: NDArray[np.int64], size: int) -> list[NDArray[np.int64]]:
@@ -233,7 +236,7 @@ class _RecordLoader(Dataset):  # type: ignore[type-arg]  # its items are batches
 
     def prefetch(
         self, microbatches: Iterable[Any], workers: int, seed: int
-    ) -> Iterator[tuple[Any, Any]]:
+    ) -> Generator[tuple[Any, Any], None, None]:
         """Yield each array of indices with its batch on the device; None if loading it fails."""
         to_yield, to_load = tee(microbatches)
         loaded: Iterable[Any]

@@ -2,6 +2,9 @@
 loss.
 """
 
+import gc
+import multiprocessing
+
 import numpy as np
 import pytest
 import torch
@@ -320,6 +323,18 @@ def test_a_record_that_cannot_be_loaded_does_not_show(loader_workers):
         torch.arange(21) != 3,
     )
     assert step(task) == pytest.approx(step(make(data=(INPUTS[others], LABELS[others]))), abs=1e-4)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+def test_loader_processes_end_with_the_training_after_a_record_has_failed():
+    task = make(data=Unreadable(zip(INPUTS, LABELS, strict=True)), loader_workers=1)
+    before = set(multiprocessing.active_children())
+    gc.disable()  # a collection would end them too, but at any time
+    try:
+        step(task)
+        assert set(multiprocessing.active_children()) <= before
+    finally:
+        gc.enable()
 
 
 @pytest.mark.filterwarnings("ignore:.*fork")
