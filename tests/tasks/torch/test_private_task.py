@@ -4,6 +4,7 @@ loss.
 
 import gc
 import multiprocessing
+from contextlib import contextmanager
 
 import numpy as np
 import pytest
@@ -325,16 +326,33 @@ def test_a_record_that_cannot_be_loaded_does_not_show(loader_workers):
     assert step(task) == pytest.approx(step(make(data=(INPUTS[others], LABELS[others]))), abs=1e-4)
 
 
-@pytest.mark.filterwarnings("ignore:.*fork")
-def test_loader_processes_end_with_the_training_after_a_record_has_failed():
-    task = make(data=Unreadable(zip(INPUTS, LABELS, strict=True)), loader_workers=1)
+@contextmanager
+def leaving_no_process():
     before = set(multiprocessing.active_children())
-    gc.disable()  # a collection would end them too, but at any time
+    gc.disable()  # a collection would end a loader's processes too, but at any time
     try:
-        step(task)
+        yield
         assert set(multiprocessing.active_children()) <= before
     finally:
         gc.enable()
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+def test_loader_processes_end_with_the_training_after_a_record_has_failed():
+    task = make(data=Unreadable(zip(INPUTS, LABELS, strict=True)), loader_workers=1)
+    with leaving_no_process():
+        step(task)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+def test_loader_processes_end_with_a_plain_training_that_stops_early():
+    data = list(zip(INPUTS, LABELS, strict=True))
+    task = make(data=data, task_type=TorchTask, batch_size=1, loader_workers=1)
+    shares_done = []
+    work = Work(1, 0, 1, report=shares_done.append, time_is_up=lambda: True)
+    with leaving_no_process():
+        task.train(task.initial_weights(0), work)
+    assert shares_done == [1 / len(data)]
 
 
 @pytest.mark.filterwarnings("ignore:.*fork")
