@@ -87,6 +87,12 @@ class WorkTerms(Message):
         return round(self.planned_epochs * self.local_steps)
 
 
+def plan_epochs(rounds: int, epochs_per_round: float) -> float:
+    """Return `WorkTerms.planned_epochs` for a script's job."""
+    planned_rounds = max(rounds, 1)  # a job that only evaluates has none
+    return planned_rounds * epochs_per_round
+
+
 def _find_job_field(term: str) -> JobField:
     for annotation in WorkTerms.model_fields[term].metadata:
         if isinstance(annotation, JobField):

@@ -34,7 +34,7 @@ from fedcore.protocol.messages import (
 )
 from fedcore.protocol.strategy import FLOWER_ENTRYPOINTS, StepOrder
 from fedcore.protocol.weighting import UpdateWeighting
-from fedcore.protocol.work_terms import JOB_FIELDS, WorkTerms
+from fedcore.protocol.work_terms import JOB_FIELDS, WorkTerms, plan_epochs
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.compatibility import SECURE_CEL, conflict_rules, options_of, refused_requests
 from fedcore.spec.field_types import JOB_NAME, MAX_SEED, WEEK_SECONDS, YEAR_SECONDS, JobName
@@ -273,7 +273,7 @@ class Spec(Model):
         """For a script: the epochs that a worker trains in the whole job if it is never late."""
         if self.task.script is None:
             return None
-        return max(self.rounds, 1) * self.workload.epochs
+        return plan_epochs(self.rounds, self.workload.epochs)
 
     @property
     def work_terms(self) -> WorkTerms:

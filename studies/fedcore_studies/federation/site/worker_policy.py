@@ -14,6 +14,7 @@ from pydantic import Field
 
 from fedcore._util.files.strict_model import Model
 from fedcore.protocol.messages import OrderKind, PrivacyPlan
+from fedcore.protocol.work_terms import plan_epochs
 from fedcore.spec.sections.codebook import Codebook
 from fedcore.tasks.project_lookup import is_script
 from fedcore_studies.federation.offers import list_settings
@@ -140,8 +141,7 @@ class WorkerPolicy(SitePolicy):
         # coordinator could shrink all updates but one, which the sum would then reveal.
         pinned: dict[str, Any] = {"planned_epochs": None}
         if is_script(entrypoint):
-            planned_rounds = max(self.limits.rounds, 1)  # a job that only evaluates has none
-            pinned["planned_epochs"] = planned_rounds * self.limits.epochs
+            pinned["planned_epochs"] = plan_epochs(self.limits.rounds, self.limits.epochs)
 
         # A task may divide its rows by the number of workers, so a large one could single out a
         # few. With masks, `admit` checks that number instead. For an evaluator, the gate does.
