@@ -39,6 +39,9 @@ for _module, _starts in _MISSING.items():
         delattr(_module, _name)
         if _name in getattr(_module, "__all__", ()):
             _module.__all__.remove(_name)
+# Since Python 3.13, thread pools call this function, which uses sched_getaffinity on Linux.
+if hasattr(os, "process_cpu_count"):
+    os.process_cpu_count = os.cpu_count
 os.environ["FEDCORE_FORK"] = "0"
 
 
