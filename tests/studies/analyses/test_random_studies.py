@@ -60,9 +60,12 @@ class Reference:
     def list_broken_rules(self, group=None, model=None):
         """Return the rules on which a site has to decline. A formula has a ``group``."""
         broken = set()
+        # A site without a complete row declines even where it applies no thresholds. One that
+        # merely has none in the subset adds zeros.
+        if any(rows.empty for rows, _ in self.by_site(self.complete)):
+            broken.add(DataRule.PEOPLE)
         for rows, rules in self.by_site(self.used):
-            # A site without a usable row declines even where it applies no thresholds.
-            if self.study.thresholds == "site" or rows.empty:
+            if self.study.thresholds == "site":
                 broken |= find_small(rows, rules, group, model)
         for rows, rules in self.by_site(self.outside):
             is_checked = self.study.thresholds == "site" and len(rows)
@@ -107,7 +110,7 @@ class Reference:
             ("Analyzed", str(len(self.used))),
         ]
         assert account.people == people(self.used)
-        assert account.sites == len(self.study.tables)
+        assert account.sites == self.used.site.nunique()
 
 
 def show_step(released, rows):
@@ -250,7 +253,7 @@ def check_regression(study):
         return
     rows = reference.used
     fit = dict(result.tables["fit"].rows)
-    assert fit["sites"] == len(study.tables)
+    assert fit["sites"] == rows.site.nunique()
     assert fit["rows"] == len(rows)
     assert fit["people"] == people(rows)
     incomplete = len(reference.eligible) - len(reference.complete)
