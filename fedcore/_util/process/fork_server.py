@@ -64,7 +64,6 @@ def run(command: Command, path: list[str], user_modules: set[str]) -> None:
     _redirect_streams(command)
     for number in SIGNALS.values():
         signal.signal(number, signal.SIG_DFL)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 
     # Become a new interpreter if the server's modules are broken, or would hide the user's.
     environment = command.full_environment
@@ -136,10 +135,21 @@ def _preload_on_signal(library: str, *_: object) -> None:
         _preload(library)
 
 
+def _unblock_sigterm(server_pid: int) -> None:
+    """Let a fork of the server be terminated, even if it is a library's and never calls `run`.
+
+    Since Python 3.14, each `multiprocessing.Pool` in the launcher's process uses this server too.
+    """
+    # Forks inherit this hook, but decide for themselves which signals their own forks block.
+    if os.getppid() == server_pid:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+
 # The server reports the exit codes of its forks, so it must outlive them. It exits when they and
 # the launcher are gone.
 os.setpgid(0, 0)
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+os.register_at_fork(after_in_child=partial(_unblock_sigterm, os.getpid()))
 # It has nothing to save. Finalizing PyTorch is slow, and Triton would report frozen objects as
 # leaks (findings/triton-frozen-leaks.sh).
 atexit.register(os._exit, 0)

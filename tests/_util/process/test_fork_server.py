@@ -1,0 +1,27 @@
+"""The fork server, which a command shares with its libraries since Python 3.14."""
+
+import subprocess
+import sys
+
+import pytest
+
+from support.limits import HANG_SECONDS
+
+pytestmark = [pytest.mark.slow, pytest.mark.linux]
+
+PRINTS_BLOCKED_SIGNALS = """
+import multiprocessing, signal
+from concurrent.futures import ProcessPoolExecutor
+from fedcore._util.process.launcher import Launcher
+
+Launcher(preload=["json"])
+with ProcessPoolExecutor(1, multiprocessing.get_context("forkserver")) as pool:
+    blocked = pool.submit(signal.pthread_sigmask, signal.SIG_BLOCK, []).result()
+print(signal.SIGTERM in blocked)
+"""
+
+
+def test_a_library_can_terminate_the_processes_that_it_gets_from_the_server():
+    """Otherwise, the end of a `multiprocessing.Pool` would wait for them forever."""
+    command = [sys.executable, "-c", PRINTS_BLOCKED_SIGNALS]
+    assert subprocess.check_output(command, text=True, timeout=HANG_SECONDS) == "False\n"
