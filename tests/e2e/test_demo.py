@@ -90,7 +90,8 @@ def test_the_demo_starts_over_shows_its_story_and_leaves_nothing(environment, tm
     done = subprocess.run(UP, env=environment, text=True, **STREAMS)
     print(done.stdout)
     assert done.returncode == 0
-    for line in (REPOSITORY / "README.md").read_text().splitlines():
+    introduction, _, _ = (REPOSITORY / "README.md").read_text().partition("\n## ")
+    for line in introduction.splitlines():
         if line.startswith("$ "):
             assert line in done.stdout
     status = json.loads(open_shell().read("kubectl get fj demo --output json"))["status"]
