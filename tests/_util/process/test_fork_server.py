@@ -20,8 +20,33 @@ with ProcessPoolExecutor(1, multiprocessing.get_context("forkserver")) as pool:
 print(signal.SIGTERM in blocked)
 """
 
+FORKS_WITH_SIGTERM_BLOCKED = """
+import multiprocessing
+from concurrent.futures import ProcessPoolExecutor
+from fedcore._util.process.launcher import Launcher
+
+BLOCKS_AND_FORKS = '''
+import os, signal
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+if os.fork() == 0:
+    print(signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, []), flush=True)
+    os._exit(0)
+os.wait()
+'''
+
+Launcher(preload=["json"])
+with ProcessPoolExecutor(1, multiprocessing.get_context("forkserver")) as pool:
+    pool.submit(exec, BLOCKS_AND_FORKS, {}).result()
+"""
+
 
 def test_a_library_can_terminate_the_processes_that_it_gets_from_the_server():
     """Otherwise, the end of a `multiprocessing.Pool` would wait for them forever."""
     command = [sys.executable, "-c", PRINTS_BLOCKED_SIGNALS]
     assert subprocess.check_output(command, text=True, timeout=HANG_SECONDS) == "False\n"
+
+
+def test_a_fork_of_the_server_can_keep_sigterm_blocked_in_its_own_forks():
+    """A worker's watchdog does, until its child has installed a handler."""
+    command = [sys.executable, "-c", FORKS_WITH_SIGTERM_BLOCKED]
+    assert subprocess.check_output(command, text=True, timeout=HANG_SECONDS) == "True\n"
