@@ -1,5 +1,5 @@
 """Time what a client of Flower's SecAgg+ does to one update:
-``python flower_masks.py WORKERS VALUES``, where flwr 1.42 is installed.
+``python flower_masks.py WORKERS VALUES``, where flwr is installed.
 
 It calls Flower's own stages with the defaults of its workflow, and prints one JSON object.
 """

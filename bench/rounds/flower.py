@@ -3,7 +3,7 @@
 Both frameworks run the job of `bench.harness.echo` in real processes on loopback, without TLS, and
 each final model is checked. Flower runs in two ways:
 
-- ``deployment``: a SuperLink and a SuperNode for each worker. In version 1.42, they poll for
+- ``deployment``: a SuperLink and a SuperNode for each worker. In version 1.47, they poll for
   messages every three seconds, and start a process for each message.
 - ``legacy``: ``start_server`` and ``start_client``, which are deprecated, but do neither.
 """
