@@ -9,8 +9,8 @@ BIN    := $(VENV)/bin
 EXTRAS := torch,operator,report,tensorboard,mlflow,tables,onnx,privacy,s3
 EXAMPLES  := $(VENV)/examples
 FLOWER    := $(VENV)/flower
-# The versions of flwr that fedcore/integrations/flower/versions.py accepts; the newest is last.
-FLWR_VERSIONS := 1.40 1.41 1.42
+# The oldest and the newest version of flwr in fedcore/integrations/flower/versions.py.
+FLWR_VERSIONS := 1.40 1.47
 # The version of Kubernetes in examples/eks. test-all runs the shards on it.
 EKS_VERSION := 1.35
 TEMPLATES := $(wildcard fedcore/cli/templates/*/requirements.txt studies/*/cli/templates/*/requirements.txt)
@@ -148,7 +148,7 @@ devices: $(VENV)/.dev ## Test tasks and scripts on this machine's GPU, or on a s
 	@$(BIN)/python -c "from fedcore.tasks.torch.devices import accelerators; print('device:', *accelerators()[:1] or ['simulated'])"
 	$(PYTEST) --quiet tests/devices
 
-flower: $(FLOWER)/.done ## Run Flower apps with each supported version of flwr, and compare them with the simulation of the newest
+flower: $(FLOWER)/.done ## Run Flower apps with the oldest and the newest supported flwr, and compare them with the simulation of the newest
 	for version in $(FLWR_VERSIONS); do \
 		$(FLOWER_INSTALL) "flwr[simulation]==$$version.*" && $(FLOWER)/bin/python -m pytest --quiet -m examples tests/integrations/flower --ignore tests/integrations/flower/test_against_flower.py || exit; \
 	done

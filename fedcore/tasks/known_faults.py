@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import gc
 import sys
+from importlib import metadata
 from typing import TYPE_CHECKING, Any, NamedTuple
+
+from packaging.version import Version
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -19,7 +22,7 @@ class KnownFault(NamedTuple):
 
     library: str
     versions: str
-    """Those in which it was seen. No version is known to be free of it."""
+    """Those in which it was seen. Others get the warning too, unless `affects` exempts them."""
     affects: Callable[[Any], bool]
     problem: str
     remedy: str
@@ -37,18 +40,24 @@ def _has_class(value: object, package: str, ending: str) -> bool:
     )
 
 
+def _has_reversed_adaptive_clipping(strategy: object) -> bool:
+    if not _has_class(strategy, "flwr", "AdaptiveClipping"):
+        return False
+    return Version(metadata.version("flwr")) < Version("1.47")
+
+
 KNOWN_FAULTS = (
     KnownFault(
         "Flower",
         "1.40 to 1.42",
-        lambda strategy: _has_class(strategy, "flwr", "AdaptiveClipping"),
+        _has_reversed_adaptive_clipping,
         "moves the bound of adaptive clipping away from the norm of the updates, so that "
         "training stalls or drowns in noise",
-        "use fixed clipping",
+        "upgrade to Flower 1.47, or use fixed clipping",
     ),
     KnownFault(
         "Flower",
-        "1.42",
+        "1.42 to 1.47",
         lambda strategy: _has_class(strategy, "flwr.server", "QFedAvg"),
         "weights all clients equally in the QFedAvg of flwr.server.strategy, whatever q is",
         "use the QFedAvg of flwr.serverapp.strategy",

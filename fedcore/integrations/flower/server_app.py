@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 from flwr.app import ArrayRecord, Context, MetricRecord, RecordDict
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import Strategy as FlowerStrategy
+from flwr.serverapp.strategy import strategy_utils
 from flwr.supercore.task_identity import TaskIdentity
 
 from fedcore.integrations.flower.errors import FlowerAppError
@@ -97,6 +98,8 @@ class ServerRun:
         self.initial = initial or {}
         self.strategy: Any = None
         self.answered_exchanges = 0
+        self.exchanges_before_restart = 0
+        """Number of exchanges that the caller replays. The app had gone on after each of them."""
         self.open_exchange: Exchange | None = None
         """The messages whose replies the app waits for."""
         self.metrics: dict[str, float] = {}
@@ -252,6 +255,9 @@ class ServerRun:
         if evaluate_fn is not None:
             call.arguments["evaluate_fn"] = self._recording_server_evaluations(evaluate_fn)
         strategy.aggregate_evaluate = self._recording_node_evaluations(strategy.aggregate_evaluate)
+        should_stop = call.arguments.get("should_stop")
+        if should_stop is not None:
+            call.arguments["should_stop"] = self._never_stopping_a_replay(should_stop)
         self.is_in_strategy = True
         try:
             result = start(*call.args, **call.kwargs)
@@ -293,6 +299,16 @@ class ServerRun:
             return metrics
 
         return aggregate_evaluate
+
+    def _never_stopping_a_replay(self, should_stop: Callable[..., bool]) -> Callable[..., bool]:
+        """Wrap the app's ``should_stop``, which gets the newest arrays in each replayed round."""
+
+        def should_stop_unless_replayed(*arguments: Any) -> bool:
+            # Call it in any case, so that it can count rounds, as a patience does.
+            wants_to_stop = should_stop(*arguments)
+            return wants_to_stop and self.answered_exchanges > self.exchanges_before_restart
+
+        return should_stop_unless_replayed
 
     def start_legacy_strategy(self, **components: Any) -> None:
         """Run what a ``server_fn`` has returned."""
@@ -369,12 +385,20 @@ def _start_legacy_strategy(**components: Any) -> None:
     _current().start_legacy_strategy(**components)
 
 
+def _send_and_receive(grid: Grid, messages: Iterable[Message], timeout: float) -> list[Message]:
+    return list(grid.send_and_receive(messages, timeout=timeout))
+
+
 @cache
 def _patch_flower_to_intercept_strategies() -> None:
     """Patch Flower, once, so that it starts strategies in the current run."""
     # The Message API: the strategies that exist, and those that the app will define.
     _intercept_start(FlowerStrategy)
     FlowerStrategy.__init_subclass__ = classmethod(_intercept_start)
+    # In Flower 1.47, strategies call a function that polls until each node has replied. It would
+    # wait in vain, because an exchange ends with the round, and may have a single pooled reply.
+    for module in (strategy_utils, sys.modules[FlowerStrategy.__module__]):
+        vars(module)["send_and_receive"] = _send_and_receive
     # The legacy API: a ServerApp passes the result of its ``server_fn`` to ``start_grid``.
     server_app_module = sys.modules[ServerApp.__module__]
     vars(server_app_module)["start_grid"] = _start_legacy_strategy

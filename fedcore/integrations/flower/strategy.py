@@ -221,6 +221,7 @@ class StockFedAvg(_ServerAppStrategy):
         if self._adopt_current_run(len(state["history"])):
             return
         self._begin(state["model"], state["tested"])
+        self.run.exchanges_before_restart = len(state["history"])
         for pooled_report, node_reports in state["history"]:
             self._continue_app(state["model"], pooled_report, node_reports)
 

@@ -11,7 +11,7 @@ from fedcore.integrations.flower.errors import FlowerAppError
 OLDEST = (1, 40)
 """The oldest version of flwr that is tested. Older ones need a version of cryptography that FedCore
 does not accept."""
-NEWEST = (1, 42)
+NEWEST = (1, 47)
 """The newest version that is tested."""
 _SELF_TEST_SECONDS = 120
 

@@ -36,7 +36,9 @@ def simulate(folder: Path, nodes: int, overrides: dict[str, Any]) -> None:
     )
     settings = import_module("flwr.common.config")
     components = settings.get_project_config(folder)["tool"]["flwr"]["app"]["components"]
-    send, list_nodes = engine.InMemoryGrid.send_and_receive, engine.InMemoryGrid.get_node_ids
+    list_nodes = engine.InMemoryGrid.get_node_ids
+    push = engine.InMemoryGrid.push_messages
+    pull = engine.InMemoryGrid.pull_messages
     models: list[Any] = []
     evaluations: list[dict[str, Any]] = []
 
@@ -46,27 +48,29 @@ def simulate(folder: Path, nodes: int, overrides: dict[str, Any]) -> None:
             time.sleep(0.01)
         return known
 
-    def send_and_receive(grid: Any, messages: Any, **options: Any) -> Any:
+    def push_messages(grid: Any, messages: Any) -> Any:
         messages = list(messages)
         kind = messages[0].metadata.message_type if messages else ""
         if kind == "evaluate" and not models:
             [record] = messages[0].content.array_records.values()
             models.append({name: array.numpy() for name, array in record.items()})
-        replies = list(send(grid, messages, **options))
+        return push(grid, messages)
+
+    def pull_messages(grid: Any, *arguments: Any, **options: Any) -> Any:
+        replies = list(pull(grid, *arguments, **options))
         if errors := [reply.error.reason for reply in replies if reply.has_error()]:
             print(errors[0], file=sys.stderr, flush=True)
             os._exit(1)
-        if kind == "evaluate":
-            evaluations.extend(
-                {name: value for record in reply.content.values() for name, value in record.items()}
-                for reply in replies
-            )
+        evaluations.extend(
+            {name: value for record in reply.content.values() for name, value in record.items()}
+            for reply in replies
+            if reply.metadata.message_type == "evaluate"
+        )
         return replies
 
-    engine.InMemoryGrid.send_and_receive, engine.InMemoryGrid.get_node_ids = (
-        send_and_receive,
-        get_node_ids,
-    )
+    engine.InMemoryGrid.get_node_ids = get_node_ids
+    engine.InMemoryGrid.push_messages = push_messages
+    engine.InMemoryGrid.pull_messages = pull_messages
     engine._run_simulation(  # the public function has no run config
         nodes,
         engine.EventType.PYTHON_API_RUN_SIMULATION_LEAVE,

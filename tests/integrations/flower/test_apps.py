@@ -3,9 +3,11 @@
 import json
 from collections import Counter
 from contextlib import nullcontext
+from importlib import metadata
 
 import numpy as np
 import pytest
+from packaging.version import Version
 
 from fedcore.integrations.flower import versions
 from fedcore.integrations.flower.errors import FlowerAppError
@@ -39,6 +41,11 @@ def server(strategy, arguments=""):
         history = [{{number: dict(record) for number, record in kind.items()}} for kind in kinds]
         note("result", [array[0] for array in result.arrays.to_numpy_ndarrays()], *history)
     """  # noqa: E501
+
+
+def has_flower(version):
+    """Return whether the installed Flower is at least this version."""
+    return Version(metadata.version("flwr")) >= Version(version)
 
 
 def test_stock_fedavg_gives_the_same_model_and_result_however_it_runs(write_app, run_app):
@@ -326,6 +333,51 @@ def test_a_newer_flower_has_to_pass_the_self_test(tmp_path, monkeypatch, change,
         versions.check_flwr_version()
 
 
+STOPS_AT_FIVE = """
+    @server.main()
+    def main(grid, context):
+        def should_stop(number, result):
+            return result.arrays["0"].numpy()[0] >= 5
+
+        result = FedAvg().start(grid, ArrayRecord([np.zeros(1)]), 9, should_stop=should_stop)
+        note("result", list(result.evaluate_metrics_clientapp))
+"""
+
+
+@pytest.mark.parametrize("options", [[], ["--kill", "coordinator@6"]], ids=["plain", "restarted"])
+def test_should_stop_ends_the_job_after_the_same_round(write_app, run_app, options):
+    """A restart replays the earlier rounds with the newest model, which must not stop them."""
+    if not has_flower("1.47"):
+        pytest.skip("needs Flower 1.47")
+    run = run_app(write_app(CLIENT, STOPS_AT_FIVE), "--workers", 3, *options)
+    assert run.summary["coordinator_restarts"] == ("--kill" in options)
+    assert run.weights["0"] == pytest.approx(7)  # each round adds 14 / 6
+    assert run.notes("result")[-1] == [[1, 2, 3]]
+
+
+OWN_LOOP = """
+    from flwr.serverapp.strategy.strategy_utils import send_and_receive
+
+    class OneRound(FedAvg):
+        def start(self, grid, arrays, num_rounds):
+            messages = self.configure_train(1, arrays, ConfigRecord(), grid)
+            arrays, _ = self.aggregate_train(1, send_and_receive(grid, messages, timeout=60))
+            return Result(arrays=arrays)
+
+    @server.main()
+    def main(grid, context):
+        OneRound().start(grid, ArrayRecord([np.zeros(1)]), 1)
+"""
+
+
+@pytest.mark.parametrize("options", [[], ["--simulate"]], ids=["processes", "simulated"])
+def test_an_own_loop_can_exchange_messages_as_flowers_does(write_app, run_app, options):
+    if not has_flower("1.47"):
+        pytest.skip("needs Flower 1.47")
+    run = run_app(write_app(CLIENT, OWN_LOOP), "--workers", 3, *options)
+    assert run.weights["0"] == pytest.approx(14 / 6)
+
+
 def test_a_failed_node_is_not_accepted_if_the_strategy_says_so(write_app, run_app):
     source = (LEGACY % 0).replace("1 + self.index, {}", "self.index, {}")
     assert run_app(write_app(source), "--simulate").weights["10"] == 19
@@ -452,9 +504,10 @@ def test_adaptive_clipping_is_warned_of_as_long_as_it_moves_the_wrong_way(write_
             note("bound", strategy.clipping_norm)
     """)
     result = run_app(app)
-    assert "moves the bound of adaptive clipping away" in result.output
     [[bound]] = result.notes("bound")
-    assert bound < 0.1  # although each update has the norm 1
+    moves_the_wrong_way = bound < 0.1  # each update has the norm 1
+    is_warned_of = "moves the bound of adaptive clipping away" in result.output
+    assert is_warned_of == moves_the_wrong_way
 
 
 @pytest.mark.filterwarnings("default")

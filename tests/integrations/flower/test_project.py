@@ -60,7 +60,7 @@ def test_a_node_has_its_partition_and_its_own_values():
 
 def test_an_old_version_of_flower_is_refused(monkeypatch):
     monkeypatch.setattr(metadata, "version", lambda _: "1.39.9")
-    with pytest.raises(FlowerAppError, match=r"flwr 1.39.9 is not supported.*flwr>=1.40,<1.43"):
+    with pytest.raises(FlowerAppError, match=r"flwr 1.39.9 is not supported.*flwr>=1.40,<1.48"):
         check_flwr_version()
 
 
