@@ -281,6 +281,8 @@ def _print_notes(
             f"{settings.each_reply_reason}, so the ServerApp sees each update, and the run cannot "
             "resume after a restart"
         )
+    elif settings.has_should_stop:
+        _note("the app has should_stop, so the run cannot resume after a restart")
     sums_replies = simulated and not settings.each_reply_reason
     if settings.metrics_functions and (sums_replies or _is_secure(spec)):
         _note(settings.hidden_replies_note)

@@ -98,8 +98,6 @@ class ServerRun:
         self.initial = initial or {}
         self.strategy: Any = None
         self.answered_exchanges = 0
-        self.exchanges_before_restart = 0
-        """Number of exchanges that the caller replays. The app had gone on after each of them."""
         self.open_exchange: Exchange | None = None
         """The messages whose replies the app waits for."""
         self.metrics: dict[str, float] = {}
@@ -246,8 +244,16 @@ class ServerRun:
         # If an overriding method takes ``**kwargs``, only `call.kwargs` has those by their names.
         by_name = call.arguments | call.kwargs
         if not isinstance(by_name.get("num_rounds"), int):
-            self.refuse(f"{type(strategy).__name__}.start() needs the argument num_rounds")
-        self.announce(strategy, by_name["num_rounds"], by_name.get("timeout"))
+            self.refuse(
+                f"{type(strategy).__name__}.start() needs the argument num_rounds; name it in the "
+                "method's signature, or pass it by keyword"
+            )
+        self.announce(
+            strategy,
+            by_name["num_rounds"],
+            by_name.get("timeout"),
+            has_should_stop=by_name.get("should_stop") is not None,
+        )
 
         # Wrap the server's evaluation and the aggregation of the nodes' evaluations, to record
         # their metrics.
@@ -255,9 +261,6 @@ class ServerRun:
         if evaluate_fn is not None:
             call.arguments["evaluate_fn"] = self._recording_server_evaluations(evaluate_fn)
         strategy.aggregate_evaluate = self._recording_node_evaluations(strategy.aggregate_evaluate)
-        should_stop = call.arguments.get("should_stop")
-        if should_stop is not None:
-            call.arguments["should_stop"] = self._never_stopping_a_replay(should_stop)
         self.is_in_strategy = True
         try:
             result = start(*call.args, **call.kwargs)
@@ -299,16 +302,6 @@ class ServerRun:
             return metrics
 
         return aggregate_evaluate
-
-    def _never_stopping_a_replay(self, should_stop: Callable[..., bool]) -> Callable[..., bool]:
-        """Wrap the app's ``should_stop``, which gets the newest arrays in each replayed round."""
-
-        def should_stop_unless_replayed(*arguments: Any) -> bool:
-            # Call it in any case, so that it can count rounds, as a patience does.
-            wants_to_stop = should_stop(*arguments)
-            return wants_to_stop and self.answered_exchanges > self.exchanges_before_restart
-
-        return should_stop_unless_replayed
 
     def start_legacy_strategy(self, **components: Any) -> None:
         """Run what a ``server_fn`` has returned."""

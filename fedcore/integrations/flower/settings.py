@@ -49,6 +49,8 @@ class ServerSettings:
     """Names of the arguments of stock FedAvg with which the app aggregates metrics itself."""
     node_initializes: bool = False
     """Whether a node may have to provide the initial arrays."""
+    has_should_stop: bool = False
+    """Whether the app has a function that decides after each round if the run goes on."""
     known_faults: Sequence[str] = ()
     """Warnings from `fedcore.tasks.known_faults`."""
 

@@ -221,7 +221,12 @@ class StockFedAvg(_ServerAppStrategy):
         if self._adopt_current_run(len(state["history"])):
             return
         self._begin(state["model"], state["tested"])
-        self.run.exchanges_before_restart = len(state["history"])
+        # That function may remember the arrays of earlier rounds, or what ``evaluate_fn`` has
+        # stored. A replay has neither, so it could stop after another round.
+        if state["history"] and self.run.settings.has_should_stop:
+            raise FlowerAppError(
+                "an app with should_stop cannot resume after a restart; start a new run"
+            )
         for pooled_report, node_reports in state["history"]:
             self._continue_app(state["model"], pooled_report, node_reports)
 

@@ -43,9 +43,9 @@ def server(strategy, arguments=""):
     """  # noqa: E501
 
 
-def has_flower(version):
-    """Return whether the installed Flower is at least this version."""
-    return Version(metadata.version("flwr")) >= Version(version)
+def skip_before_flower(version):
+    if Version(metadata.version("flwr")) < Version(version):
+        pytest.skip(f"needs Flower {version}")
 
 
 def test_stock_fedavg_gives_the_same_model_and_result_however_it_runs(write_app, run_app):
@@ -344,15 +344,23 @@ STOPS_AT_FIVE = """
 """
 
 
-@pytest.mark.parametrize("options", [[], ["--kill", "coordinator@6"]], ids=["plain", "restarted"])
-def test_should_stop_ends_the_job_after_the_same_round(write_app, run_app, options):
-    """A restart replays the earlier rounds with the newest model, which must not stop them."""
-    if not has_flower("1.47"):
-        pytest.skip("needs Flower 1.47")
+@pytest.mark.parametrize(
+    "options", [[], ["--simulate"], [SECURE]], ids=["processes", "simulated", "masked"]
+)
+def test_should_stop_ends_the_job(write_app, run_app, options):
+    skip_before_flower("1.47")
     run = run_app(write_app(CLIENT, STOPS_AT_FIVE), "--workers", 3, *options)
-    assert run.summary["coordinator_restarts"] == ("--kill" in options)
     assert run.weights["0"] == pytest.approx(7)  # each round adds 14 / 6
-    assert run.notes("result")[-1] == [[1, 2, 3]]
+    assert run.notes("result") == [[[1, 2, 3]]]
+
+
+def test_an_app_with_should_stop_does_not_resume(write_app, run_app):
+    """A replay has only the newest arrays, with which a patience would run out too early."""
+    skip_before_flower("1.47")
+    app = write_app(CLIENT, STOPS_AT_FIVE)
+    run = run_app(app, "--workers", 3, "--kill", "coordinator@4", exit_code=1)
+    assert "note: the app has should_stop, so the run cannot resume" in run.output
+    assert "an app with should_stop cannot resume" in run.summary["message"]
 
 
 OWN_LOOP = """
@@ -372,8 +380,7 @@ OWN_LOOP = """
 
 @pytest.mark.parametrize("options", [[], ["--simulate"]], ids=["processes", "simulated"])
 def test_an_own_loop_can_exchange_messages_as_flowers_does(write_app, run_app, options):
-    if not has_flower("1.47"):
-        pytest.skip("needs Flower 1.47")
+    skip_before_flower("1.47")
     run = run_app(write_app(CLIENT, OWN_LOOP), "--workers", 3, *options)
     assert run.weights["0"] == pytest.approx(14 / 6)
 
