@@ -25,13 +25,15 @@ TICK_SECONDS = 1 / os.sysconf("SC_CLK_TCK")
 
 
 def cpu_seconds(pids: Iterable[int]) -> float:
-    """Return the CPU time of these processes, without those that have ended."""
+    """Return the CPU time of these processes, and of the children whose end they have awaited."""
     ticks = 0
     for pid in pids:
         with contextlib.suppress(OSError):
             fields = Path(f"/proc/{pid}/stat").read_text("ascii").rpartition(")")[2].split()
             user_ticks, system_ticks = fields[11:13]
+            child_user_ticks, child_system_ticks = fields[13:15]
             ticks += int(user_ticks) + int(system_ticks)
+            ticks += int(child_user_ticks) + int(child_system_ticks)
     return ticks * TICK_SECONDS
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from bench.harness.figures import cpu_seconds
 from bench.network.slow_link import run_over_links
 from support.limits import HANG_SECONDS
 from support.programs import leave_out
@@ -76,6 +77,15 @@ def test_a_compressed_masked_job_learns_from_small_uploads():
     digits = bench("compression", "digits-4", "--seeds", 1)
     assert digits["upload_ratio"] < 0.1
     assert digits["compressed"]["accuracy"] > 0.85
+
+
+@pytest.mark.slow
+def test_the_cpu_time_of_a_process_includes_a_child_that_has_ended():
+    """A worker may exit before the last reading, which would make a difference negative."""
+    spin = "import time\nwhile time.process_time() < 0.2: pass"
+    before = cpu_seconds([os.getpid()])
+    subprocess.run([sys.executable, "-c", spin], check=True, timeout=HANG_SECONDS)
+    assert cpu_seconds([os.getpid()]) - before > 0.15  # the readings are rounded to ticks
 
 
 @pytest.mark.long
