@@ -47,8 +47,9 @@ def test_the_steward_sees_every_mismatch_and_the_hub_one_rule(site):
     site.approve()
     assert re.search(mismatches, site.read_request().text, re.IGNORECASE)
     assert site.hub.report.refused == {"study": "the values of age do not fit the codebook"}
-    # The reports also have the hash of FedCore's sources, which may contain any digits.
-    assert not re.search(r"\b777\b|Jain", json.dumps(site.reports))
+    # The version has the hash of FedCore's sources, which may contain any digits.
+    reports = [report | {"version": ""} for report in site.reports]
+    assert not re.search("777|Jain", json.dumps(reports))
 
 
 def test_a_mapping_is_tried_before_the_approval(unmapped):
