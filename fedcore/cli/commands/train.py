@@ -474,12 +474,14 @@ def resume(
     --rounds. Exit codes: the same as for run.
     """
     from fedcore.cli.job_output import print_detached, watch_job
+    from fedcore.protocol.events import current_time
     from fedcore.reporting.views.choose_view import ViewOptions
 
     changes = assign(assignments, rounds=rounds)
+    options = ViewOptions(since=current_time())
     with open_job(context, job, detach=detach) as handle:
         handle.resume(project=project, assignments=changes)
         if detach:
             raise typer.Exit(print_detached(handle))
         is_local = handle.place == "local"
-        raise typer.Exit(watch_job(handle, ViewOptions(), stops_on_interrupt=is_local))
+        raise typer.Exit(watch_job(handle, options, stops_on_interrupt=is_local))

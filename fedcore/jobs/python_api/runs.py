@@ -25,7 +25,7 @@ from fedcore.jobs.python_api.submission import (
     submit_locally,
 )
 from fedcore.jobs.python_api.task_module import MODULE, STRATEGY_MODULE, task_module
-from fedcore.protocol.events import VersionEvaluated
+from fedcore.protocol.events import VersionEvaluated, current_time
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import BEST_MODEL, MODEL, RESULTS
 from fedcore.reporting.views.choose_view import ViewOptions
@@ -41,6 +41,7 @@ from fedcore.spec.loading import InvalidJobError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
+    from datetime import datetime
 
     from fedcore.jobs.interface import JobHandle, PlaceName
     from fedcore.strategy import Strategy, StrategyContext
@@ -252,6 +253,8 @@ class Run:
         The namespace and the kubeconfig context of a cluster. By default, the current ones.
     """
 
+    _resumed_at: datetime | None = None
+
     @_as_run_error()
     def __init__(
         self,
@@ -298,7 +301,7 @@ class Run:
             The run has failed or was stopped.
         """
         try:
-            summary = follow(self._job, ViewOptions())
+            summary = follow(self._job, ViewOptions(since=self._resumed_at))
         except KeyboardInterrupt:
             if self._job.place == "local":
                 self.stop()
@@ -361,10 +364,12 @@ class Run:
             "spec.task.entrypoint": _make_importable(task, MODULE, files),
             "spec.strategy.entrypoint": _make_importable(strategy, STRATEGY_MODULE, files),
         }
+        requested_at = current_time()
         if task is None and strategy is None:
             self._job.resume(project=folder, assignments=assignments)
         else:
             resume_with_code(self._job, files, folder, assignments + _to_assignments(entrypoints))
+        self._resumed_at = requested_at
         return self.wait() if wait else self
 
     @_as_run_error()

@@ -13,6 +13,8 @@ from fedcore.reporting.views.worker_status import WorkerState
 from fedcore.version import RELEASE
 
 if TYPE_CHECKING:
+    from datetime import datetime
+
     from fedcore.reporting.views.live_view import LiveView
     from fedcore.reporting.views.notebook_view import NotebookView
     from fedcore.spec import FederatedJob
@@ -25,6 +27,8 @@ class ViewOptions:
     quiet: bool = False
     verbose: bool = False
     log_format: Literal["text", "json"] = "text"
+    since: datetime | None = None
+    """When the job was resumed. Earlier events get no line, but a live table includes them."""
 
 
 def open_view(
@@ -43,6 +47,7 @@ def open_view(
             log_format=options.log_format,
             rounds=spec.rounds,
             run_dir=run_dir,
+            since=options.since,
         )
         return nullcontext(view)
 

@@ -89,6 +89,8 @@ class PlainView:
         Number of rounds, for ``round=2/10``.
     run_dir : str
         It is added to run_finished.
+    since : datetime, optional
+        Write nothing until an event has this time or a later one.
     """
 
     refresh_seconds: float | None = None
@@ -100,11 +102,13 @@ class PlainView:
         log_format: Literal["text", "json"],
         rounds: int,
         run_dir: str,
+        since: datetime | None = None,
     ) -> None:
         self._verbose = verbose
         self._json = log_format == "json"
         self._rounds = rounds
         self._run_dir = run_dir
+        self._since = since
         self._names = SiteNames()
         self._evaluation: dict[str, Any] = {}
 
@@ -116,6 +120,10 @@ class PlainView:
             self._rounds = event.rounds
         if isinstance(event, VersionEvaluated):
             self._remember_evaluation(event)
+        if self._since is not None and event.time < self._since:
+            return
+        self._since = None  # so that a clock that is set back hides nothing
+
         is_restart = isinstance(event, WorkerRegistered) and event.kind == "restart"
         has_own_line = isinstance(event, VersionEvaluated) and not self._json
         if not (self._verbose or event.event in _IMPORTANT or is_restart or has_own_line):

@@ -215,6 +215,7 @@ def test_an_interrupted_run_is_resumed_and_a_finished_one_refused(runs):
     assert closed < 6
     assert resumed.summary["metrics"]["accuracy"] == pytest.approx(0.7)
     assert [int(row["round"]) for row in resumed.rounds] == [1, 2, 3, 4, 5, 6, 7]
+    assert resumed.stderr.count(" round_closed ") == 7 - closed
 
     refused = runs.run("--rounds", "7", "--json")
     assert (refused.exit_code, refused.stdout) == (2, "")

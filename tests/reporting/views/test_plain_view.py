@@ -8,7 +8,7 @@ import time
 import pytest
 
 from fedcore.reporting.views.plain_view import PlainView, line
-from support.events import make_event
+from support.events import START, make_event
 
 NOON = "2026-11-24T09:11:03.000Z"
 
@@ -115,3 +115,11 @@ def test_line_quotes_what_has_spaces_and_leaves_unknowns_out():
         line(event, 10)
         == r'09:11:03 worker_exited worker=worker-1 exit_code=1 message="no \"x\" here"'
     )
+
+
+def test_a_resumed_job_shows_only_new_rounds_even_if_the_clock_is_set_back(capsys):
+    resumed = view(since=START)
+    for number, seconds in enumerate([-20, -10, 0, -5], start=1):
+        resumed.event(make_event("round_closed", seconds, round=number))
+    shown = [text.split()[2] for text in capsys.readouterr().err.splitlines()]
+    assert shown == ["round=3/10", "round=4/10"]
