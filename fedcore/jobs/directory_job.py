@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import time
 from abc import ABC, abstractmethod
+from collections import deque
 from datetime import UTC, datetime
 from http.client import HTTPException
 from typing import TYPE_CHECKING
@@ -36,7 +38,7 @@ from fedcore.runs.continuation import find_resumption
 from fedcore.runs.event_reader import read_events
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
     from pathlib import Path
 
     from fedcore.jobs.interface import LogSelection, Messenger
@@ -136,13 +138,9 @@ class DirectoryJob(ABC):
                 if not _is_selected(file.stem, selection):
                     continue
                 is_first_read = file not in offsets
-                offset = offsets.get(file, 0)
-                added = _read_from(file, offset, whole_lines=selection.follow)
-                offsets[file] = offset + len(added)
-                lines = added.decode(errors="replace").splitlines()
+                lines: Iterable[str] = _read_new_lines(file, offsets, whole_lines=selection.follow)
                 if is_first_read and selection.tail is not None:
-                    skipped = max(len(lines) - selection.tail, 0)
-                    lines = lines[skipped:]
+                    lines = deque(lines, maxlen=selection.tail)
                 for line in lines:
                     yield f"[{file.stem}] {line}"
         if not offsets:
@@ -209,14 +207,20 @@ def _forecast(state: LiveState, progress: Progress | None) -> list[str]:
     return describe_forecast(progress.round, progress.outlook, progress.run_left_s, state.labels)
 
 
-def _read_from(file: Path, offset: int, *, whole_lines: bool) -> bytes:
-    """Return a file from an offset on. ``whole_lines`` holds back a line that is not complete."""
+def _read_new_lines(file: Path, offsets: dict[Path, int], *, whole_lines: bool) -> Iterator[str]:
+    """Yield the lines of a file from its entry in ``offsets`` on, and advance that entry.
+
+    ``whole_lines`` holds back a line that is not complete.
+    """
     with file.open("rb") as log:
-        log.seek(offset)
-        content = log.read()
-    if whole_lines:
-        return content[: content.rfind(b"\n") + 1]
-    return content
+        # Stop at the present end, so that a busy process cannot hide the others.
+        end = log.seek(0, os.SEEK_END)
+        log.seek(offsets.setdefault(file, 0))
+        while line := log.readline(max(end - offsets[file], 0)):
+            if whole_lines and not line.endswith(b"\n"):
+                return
+            offsets[file] += len(line)
+            yield from line.decode(errors="replace").splitlines()
 
 
 def _is_selected(process: str, selection: LogSelection) -> bool:

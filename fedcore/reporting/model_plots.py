@@ -52,7 +52,7 @@ class LearningCurve:
     caption: str
     lines: Mapping[str, Mapping[int, float]]
     best_round: int | None
-    bands: Mapping[str, Mapping[int, ConfidenceInterval]]
+    bands: Mapping[str, Mapping[int, tuple[float, float]]]
     """The confidence intervals of the lines."""
 
 
@@ -107,8 +107,9 @@ def _learning_curves(history: RunHistory) -> Iterator[tuple[str, LearningCurve]]
     # These three dictionaries are keyed by the plot's title: the metric's name without a prefix.
     # `lines` and `bands` are then keyed by label and version. `sources` has the caption's phrases.
     lines: dict[str, dict[str, Mapping[int, float]]] = {}
-    bands: dict[str, dict[str, dict[int, ConfidenceInterval]]] = {}
+    bands: dict[str, dict[str, dict[int, tuple[float, float]]]] = {}
     sources: dict[str, list[str]] = {}
+    band_by_metric = history.confidence_bands()
     for name in history.metric_names:
         if is_test_metric(name, history.evaluators):
             title = name.removeprefix(TEST_PREFIX)
@@ -122,7 +123,7 @@ def _learning_curves(history: RunHistory) -> Iterator[tuple[str, LearningCurve]]
             source = f"of the global model {source}"
         sources.setdefault(title, []).append(source)
         lines.setdefault(title, {})[label] = history.curve(name)
-        band = _confidence_band(history, name)
+        band = band_by_metric.get(name)
         if band:
             bands.setdefault(title, {})[label] = band
     # A training metric is a further line in the plot with the same title, or gets its own plot.
@@ -138,15 +139,6 @@ def _learning_curves(history: RunHistory) -> Iterator[tuple[str, LearningCurve]]
             title, caption, lines[title], history.best_round, bands.get(title, {})
         )
         yield title, curve
-
-
-def _confidence_band(history: RunHistory, metric: str) -> dict[int, ConfidenceInterval]:
-    band = {}
-    for version in history.intervals:
-        interval = history.interval(version, metric)
-        if isinstance(interval, ConfidenceInterval):
-            band[version] = interval
-    return band
 
 
 def _score_details(history: RunHistory) -> Iterator[tuple[str, ScoreDetail]]:

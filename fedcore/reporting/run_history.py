@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict, deque
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import TYPE_CHECKING, Any
@@ -10,6 +11,7 @@ from fedcore._util.text import natural_order
 from fedcore.protocol.events import (
     BaselineMissing,
     Event,
+    RolledBack,
     RoundClosed,
     RoundOpened,
     RunContinued,
@@ -19,11 +21,14 @@ from fedcore.protocol.events import (
     VersionEvaluated,
     WorkerRegistered,
 )
+from fedcore.protocol.interval_types import ConfidenceInterval
 from fedcore.protocol.reasons import Result
 from fedcore.reporting.incidents import Incident, describe_incident
 from fedcore.reporting.shared_phrases import metric_source
 from fedcore.reporting.site_names import SiteNames
+from fedcore.reporting.worker_rounds import WorkerRound, WorkerRounds
 from fedcore.runs.csv_tables import Tables, quantile, with_all_columns
+from fedcore.runs.evaluations import Evaluations
 from fedcore.runs.state import RunState
 from fedcore.spec.main_metric import leading_metric, main_first
 
@@ -34,27 +39,8 @@ if TYPE_CHECKING:
     from fedcore.protocol.interval_types import Uncertainty
 
 
-@dataclass(slots=True)
-class WorkerRound:
-    """One worker in one round. Unknown values are None."""
-
-    epochs: float | None = None
-    trip_s: float | None = None
-    """Round trip of the accepted update, otherwise of a late one."""
-    accepted: bool = False
-    late: bool = False
-    pending: bool = False
-    """Whether the round is still open, so that the update may still arrive."""
-
-    @property
-    def missing(self) -> bool:
-        """Whether there was no update."""
-        return not (self.accepted or self.late or self.pending)
-
-    @property
-    def only_late(self) -> bool:
-        """Whether there was a late update, and no accepted one."""
-        return self.late and not self.accepted
+_DETAILED_EVALUATIONS = 8
+"""How many evaluations are kept with their curves, in case a rollback undoes the last ones."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,8 +78,7 @@ class RunHistory:
     """By worker and round. Workers are sorted by index."""
     measured: Mapping[int, Mapping[str, float]] = field(default_factory=dict)
     """Metrics of the global model by version. Version *n* is the global model after *n* rounds."""
-    intervals: Mapping[int, Mapping[str, Uncertainty]] = field(default_factory=dict)
-    """Their confidence intervals."""
+    evaluations: Evaluations = field(default_factory=Evaluations)
     incidents: Sequence[Incident] = ()
     outages: Mapping[int, float] = field(default_factory=dict)
     """Seconds lost to coordinator restarts: the time between the first and the last opening of a
@@ -146,7 +131,22 @@ class RunHistory:
 
     def interval(self, version: int, metric: str) -> Uncertainty | None:
         """Return the confidence interval of a metric of the global model."""
-        return self.intervals.get(version, {}).get(metric)
+        evaluations = self.evaluations.of_version(version)
+        if not evaluations:
+            return None
+        return (evaluations[-1].intervals or {}).get(metric)
+
+    def confidence_bands(self) -> dict[str, dict[int, tuple[float, float]]]:
+        """Return the low and the high end of each confidence interval, by metric and version."""
+        bands: dict[str, dict[int, tuple[float, float]]] = {}
+        for event in self.evaluations:
+            # Only the last evaluation of a version counts.
+            for band in bands.values():
+                band.pop(event.version, None)
+            for name, interval in (event.intervals or {}).items():
+                if isinstance(interval, ConfidenceInterval):
+                    bands.setdefault(name, {})[event.version] = interval.low, interval.high
+        return bands
 
     def describe_source(self, metric: str) -> str:
         """Say how a metric of the global model was computed."""
@@ -167,7 +167,7 @@ class RunHistory:
         return sorted(workers, key=lambda totals: totals.badness, reverse=True)
 
     def _totals_of(self, worker: str) -> WorkerTotals:
-        entries = self.entries[worker].values()
+        entries = list(self.entries[worker].values())
         trips = sorted(entry.trip_s for entry in entries if entry.trip_s is not None)
         epochs = [entry.epochs for entry in entries if entry.epochs is not None]
         return WorkerTotals(
@@ -202,13 +202,14 @@ class RunHistoryBuilder:
         self._site_names = SiteNames()
         self._tables = Tables()
         self._rows: list[dict[str, Any]] = []
-        self._entries: dict[str, dict[int, WorkerRound]] = {}
+        self._entries: defaultdict[str, WorkerRounds] = defaultdict(WorkerRounds)
         self._incidents: list[Incident] = []
         self._first_opened: dict[int, datetime] = {}
         self._outages: dict[int, float] = {}
         self._restarts: dict[str, int] = {}
         self._round = 0
         self._trained: dict[str, dict[int, float]] = {}
+        self._detailed: deque[VersionEvaluated] = deque(maxlen=_DETAILED_EVALUATIONS)
         self._sites: list[SiteEvaluated] = []
         self._missing_baselines: list[BaselineMissing] = []
 
@@ -227,13 +228,24 @@ class RunHistoryBuilder:
             case RoundOpened():
                 self._open_round(event)
             case TaskSent():
-                self._entry(event).epochs = event.epochs
+                entries = self._entries[event.worker]
+                entry = entries.get(event.round, WorkerRound())
+                entries[event.round] = entry._replace(epochs=event.epochs)
             case UpdateReceived():
                 self._receive_update(event)
             case RoundClosed():
                 self._close_round(event)
             case _:
+                self._collect_details(event)
                 self._collect_site_results(event)
+
+    def _collect_details(self, event: Event) -> None:
+        if isinstance(event, VersionEvaluated) and event.details:
+            self._detailed.append(event)
+        elif isinstance(event, RolledBack):
+            newest = -1 if event.version is None else event.version
+            while self._detailed and self._detailed[-1].version > newest:
+                self._detailed.pop()
 
     def _collect_site_results(self, event: Event) -> None:
         if isinstance(event, SiteEvaluated):
@@ -260,7 +272,9 @@ class RunHistoryBuilder:
         is_pooled: dict[str, bool] = {}
         is_from_strategy: dict[str, bool] = {}
         noisy: set[str] = set()
+        measured: dict[int, Mapping[str, float]] = {}
         for event in evaluations:
+            measured[event.version] = event.metrics
             for name in event.metrics:
                 is_pooled[name] = name in (event.pooled or ())
                 is_from_strategy[name] = name in (event.server or ())
@@ -269,15 +283,15 @@ class RunHistoryBuilder:
         return RunHistory(
             rounds=rows,
             entries={worker: self._entries[worker] for worker in workers},
-            measured=state.measured,
-            intervals={event.version: event.intervals or {} for event in evaluations},
+            measured=measured,
+            evaluations=evaluations,
             incidents=self._incidents,
             outages=self._outages,
             declared=None if state.size is None else state.size.workers,
             restarts=self._restarts,
             trained=self._trained,
             latest=evaluations[-1] if evaluations else None,
-            detailed=next((event for event in reversed(evaluations) if event.details), None),
+            detailed=self._detailed[-1] if self._detailed else None,
             pooled=frozenset(name for name in is_pooled if is_pooled[name]),
             noisy=frozenset(noisy),
             server=frozenset(name for name in is_from_strategy if is_from_strategy[name]),
@@ -288,8 +302,9 @@ class RunHistoryBuilder:
 
     def _mark_pending(self, open_rounds: set[int]) -> None:
         for entries in self._entries.values():
-            for number, entry in entries.items():
-                entry.pending = number in open_rounds and not (entry.accepted or entry.late)
+            for number in open_rounds.intersection(entries):
+                entry = entries[number]
+                entries[number] = entry._replace(pending=not (entry.accepted or entry.late))
 
     def _note_incident(self, event: Event) -> None:
         description = describe_incident(event)
@@ -314,18 +329,17 @@ class RunHistoryBuilder:
         for entries in self._entries.values():  # a reopened round collects its updates again
             entries.pop(event.round, None)
 
-    def _entry(self, event: TaskSent | UpdateReceived) -> WorkerRound:
-        return self._entries.setdefault(event.worker, {}).setdefault(event.round, WorkerRound())
-
     def _receive_update(self, event: UpdateReceived) -> None:
+        if event.result not in {Result.ACCEPTED, Result.STALE}:
+            return
+        entries = self._entries[event.worker]
+        entry = entries.get(event.round, WorkerRound())
         if event.result is Result.ACCEPTED:
-            entry = self._entry(event)
-            entry.accepted = True
-            entry.trip_s = event.round_trip_s
-            if entry.epochs is None or (event.epochs and event.result is Result.ACCEPTED):
-                entry.epochs = event.epochs
-        elif event.result is Result.STALE:
-            entry = self._entry(event)
-            entry.late = True
+            entry = entry._replace(accepted=True, trip_s=event.round_trip_s)
+            if entry.epochs is None or event.epochs:
+                entry = entry._replace(epochs=event.epochs)
+        else:
+            entry = entry._replace(late=True)
             if entry.trip_s is None:
-                entry.trip_s = event.round_trip_s
+                entry = entry._replace(trip_s=event.round_trip_s)
+        entries[event.round] = entry

@@ -436,9 +436,10 @@ class Tables:
         return rows
 
 
-def with_all_columns(rows: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
+def with_all_columns(rows: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
     """Return the rows of a table with None in the columns that were added after them."""
-    return [dict.fromkeys(rows[-1]) | dict(row) for row in rows]
+    # Only the rows that lack a column are copied, because a run may have very many.
+    return [row if len(row) == len(rows[-1]) else dict.fromkeys(rows[-1]) | row for row in rows]
 
 
 def metric_columns(rows: Sequence[Mapping[str, Any]], main: str | None) -> list[str]:

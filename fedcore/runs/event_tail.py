@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from fedcore._util.files.sync import sync_file
@@ -9,7 +11,9 @@ from fedcore.protocol.run_files import EVENTS
 from fedcore.runs.event_reader import read_event
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from pathlib import Path
+    from typing import BinaryIO
 
     from fedcore.protocol.events import Event
 
@@ -26,39 +30,54 @@ class EventTail:
         self._offset = 0
         self._last_line = b""
         if not from_start:
-            self.read()
+            self._skip_to_end()
 
-    def read(self) -> list[Event]:
-        """Return the new events, oldest first."""
+    def read(self) -> Iterator[Event]:
+        """Yield the new events, oldest first. Only one at a time is in memory."""
         try:
-            with self._path.open("rb") as file:
-                # If the last line that was read is no longer in its place, the log was replaced.
-                file.seek(self._offset - len(self._last_line))
-                is_replaced = file.read(len(self._last_line)) != self._last_line
-                if is_replaced:
-                    file.seek(0)
-                added = file.read()
+            file = self._path.open("rb")
         except FileNotFoundError:
-            return []
+            return
+        with file:
+            last_returned = self._rewind_if_replaced(file)
+            for line in self._take_lines(file):
+                event = read_event(line)
+                if event is None:
+                    continue
+                # A replaced log is read from its start, so skip what the caller has already got.
+                if last_returned is None or event.time > last_returned.time:
+                    yield event
 
-        last_returned = None
-        if is_replaced:
-            last_returned = read_event(self._last_line)
-            self._offset = 0
-            self._last_line = b""
+    def _skip_to_end(self) -> None:
+        """Pass over all complete lines, without parsing them."""
+        with suppress(FileNotFoundError), self._path.open("rb") as file:
+            self._rewind_if_replaced(file)
+            for _line in self._take_lines(file):
+                pass
 
-        # Consume only complete lines. An incomplete line is read again by the next call.
-        complete_bytes = added.rfind(b"\n") + 1
-        lines = added[:complete_bytes].splitlines(keepends=True)
-        self._offset += complete_bytes
-        if lines:
-            self._last_line = lines[-1]
+    def _rewind_if_replaced(self, file: BinaryIO) -> Event | None:
+        """Start over if the log was replaced, and then return the last event that was read."""
+        # If the last line that was read is no longer in its place, the log was replaced.
+        file.seek(self._offset - len(self._last_line))
+        if file.read(len(self._last_line)) == self._last_line:
+            return None
+        last_returned = read_event(self._last_line)
+        self._offset = 0
+        self._last_line = b""
+        return last_returned
 
-        events = [event for event in map(read_event, lines) if event is not None]
-        if last_returned is None:
-            return events
-        # A replaced log is read from its start, so skip what the caller has already got.
-        return [event for event in events if event.time > last_returned.time]
+    def _take_lines(self, file: BinaryIO) -> Iterator[bytes]:
+        """Yield the new complete lines. An incomplete line is read again by the next call."""
+        # Stop at the present end, so that a fast writer cannot keep the caller here.
+        end = file.seek(0, os.SEEK_END)
+        file.seek(self._offset)
+        while self._offset < end:
+            line = file.readline(end - self._offset)
+            if not line.endswith(b"\n"):
+                return
+            self._offset += len(line)
+            self._last_line = line
+            yield line
 
     def append_after(self, line: bytes) -> None:
         """Append a line, or nothing if that fails. Only allowed while no coordinator is running.
@@ -68,9 +87,7 @@ class EventTail:
         OSError
             The file cannot be written.
         """
-        # Reading advances `_offset` to the end of the last complete line. The events are not
-        # needed.
-        self.read()
+        self._skip_to_end()
         with self._path.open("ab", buffering=0) as file:
             file.truncate(self._offset)  # removes an incomplete line
             try:

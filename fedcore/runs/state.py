@@ -2,7 +2,7 @@
 
 Recovery, the summary and the report read it, so they agree on what a restart, a
 rollback or a continuation has changed. Rows per round and per worker are not part of it:
-`fedcore.runs.csv_tables` streams those, so that a coordinator's memory does not grow.
+`fedcore.runs.csv_tables` streams those, so that memory grows only by about 1 kB for each round.
 """
 
 from __future__ import annotations
@@ -54,6 +54,7 @@ from fedcore.protocol.reasons import (
 )
 from fedcore.protocol.run_files import worker_name
 from fedcore.runs.client_results import ClientResults
+from fedcore.runs.evaluations import Evaluations
 from fedcore.runs.participation import Participation
 from fedcore.runs.undefined_metrics import UndefinedMetrics
 from fedcore.spec.main_metric import TEST_PREFIX
@@ -128,13 +129,9 @@ class RunState:
     train_metric_names: set[str] = field(default_factory=set)
     train_losses: dict[int, tuple[float, int | None]] = field(default_factory=dict)
     """By round: the mean training loss, and the number of samples behind it."""
-    evaluations: list[VersionEvaluated] = field(default_factory=list)
-    """All evaluations that no rollback has undone, oldest first. A version may have several."""
-    selectable: dict[int, VersionEvaluated] = field(default_factory=dict)
-    """The last one of each version, without the final evaluation of a run that has trained on,
-    which model selection forgets."""
+    evaluations: Evaluations = field(default_factory=Evaluations)
     evaluated: VersionEvaluated | None = None
-    """The latest of those."""
+    """The latest of those that model selection considers."""
     accounting: PrivacyAccounted | None = None
     epsilon: float | None = None
     job_epsilon: float | None = None
@@ -257,14 +254,6 @@ class RunState:
         }
 
     @property
-    def measured(self) -> dict[int, dict[str, float]]:
-        """Metrics of the global model by version.
-
-        Version *n* is the global model after *n* rounds.
-        """
-        return {event.version: dict(event.metrics) for event in self.evaluations}
-
-    @property
     def active_seconds(self) -> float:
         """How long the job has run since it was started or continued.
 
@@ -314,9 +303,7 @@ class RunState:
                 self.checkpointed = event.version
                 self.stopped_early = False  # an early stop applied to the previous checkpoint
             case VersionEvaluated():
-                self.evaluations.append(event)
-                # Model selection considers only the latest evaluation of each version.
-                self.selectable[event.version] = event
+                self.evaluations.add(event)
                 self.evaluated = event
                 self.failed_evaluations = {}  # those of this evaluation follow it
             case _:
@@ -550,7 +537,8 @@ class RunState:
         if self.evaluated is not None and self.evaluated.final:
             # A round after a final evaluation means that the run was continued. That evaluation is
             # no longer a candidate for the best model.
-            self._keep_selectable(self.selectable.keys() - {self.evaluated.version})
+            self.evaluations.withdraw(self.evaluated.version)
+            self.evaluated = self.evaluations.newest_selectable()
 
     def _roll_back(self, event: RolledBack) -> None:
         """Forget the rounds and evaluations after the version that the run has returned to."""
@@ -567,11 +555,5 @@ class RunState:
         self._updates_by_round = {
             number: counts for number, counts in self._updates_by_round.items() if number <= newest
         }
-        self.evaluations = [
-            evaluation for evaluation in self.evaluations if evaluation.version <= newest
-        ]
-        self._keep_selectable(version for version in self.selectable if version <= newest)
-
-    def _keep_selectable(self, versions: Iterable[int]) -> None:
-        self.selectable = {version: self.selectable[version] for version in sorted(versions)}
-        self.evaluated = self.selectable[max(self.selectable)] if self.selectable else None
+        self.evaluations.roll_back(newest)
+        self.evaluated = self.evaluations.newest_selectable()

@@ -253,7 +253,14 @@ class RunSummary(_SummaryModel):
 
 
 def summarize(
-    events: Iterable[Event],
+    events: Iterable[Event], *, run_dir: Path, job: str = "", end: End | None = None
+) -> RunSummary:
+    """Return the summary of a run from all its events, oldest first; see `summarize_state`."""
+    return summarize_state(RunState.of(events), run_dir=run_dir, job=job, end=end)
+
+
+def summarize_state(
+    state: RunState,
     *,
     run_dir: Path,
     job: str = "",
@@ -265,8 +272,8 @@ def summarize(
 
     Parameters
     ----------
-    events
-        All events of the run, oldest first.
+    state
+        The state after all events of the run.
     run_dir
         Run directory.
     job
@@ -277,7 +284,6 @@ def summarize(
         Starts after the first, as counted by the supervisor, including those that continued the
         run. By default, they are derived from the events.
     """
-    state = RunState.of(events)
     summary = RunSummary(
         job=job, aggregation=None, run_id="", metrics=None, run_dir=str(run_dir.absolute())
     )
@@ -436,14 +442,16 @@ def _add_client_metrics(summary: RunSummary, state: RunState, last: VersionEvalu
 def _add_gaps_in_metrics(summary: RunSummary, state: RunState) -> None:
     """Add the rounds in which a metric had no value, or could not be compared."""
     failed: dict[str, set[int]] = {}
+    not_compared = set()
     for event in state.evaluations:
         for name in event.failed or ():
             failed.setdefault(name, set()).add(event.version)
+        if event.not_compared:
+            not_compared.add(event.version)
     if failed:
         summary.metrics_failed = {name: sorted(failed[name]) for name in sorted(failed)}
     if state.evaluated and (undefined := state.undefined_metrics.find(state.evaluated)):
         summary.metrics_undefined = undefined
-    not_compared = {event.version for event in state.evaluations if event.not_compared}
     if not_compared:
         summary.rounds_not_compared = sorted(not_compared)
 
@@ -464,16 +472,17 @@ def _add_inexact_rounds(summary: RunSummary, state: RunState) -> None:
 
 
 def _add_model_selection(summary: RunSummary, state: RunState, last: VersionEvaluated) -> None:
-    if 0 in state.selectable:
-        summary.initial_metrics = dict(state.selectable[0].metrics)
+    initial = state.evaluations.find_selectable(0)
+    if initial is not None:
+        summary.initial_metrics = dict(initial.metrics)
     if last.main_metric is not None:
         summary.main_metric = last.main_metric
     if last.mode is not None:
         summary.mode = last.mode
     if last.best_since_version is not None:
         summary.best_since_round = last.best_since_version
-    if last.best_version in state.selectable:
-        best = state.selectable[last.best_version]
+    best = state.evaluations.find_selectable(last.best_version)
+    if best is not None:
         summary.best = BestModel(round=best.version, metrics=dict(best.metrics))
         coverage = _compare_coverage(state, best, last.main_metric or "")
         if coverage:
@@ -494,7 +503,7 @@ def _compare_coverage(
     than the best.
     """
     widest = max(
-        state.selectable.values(), key=lambda event: _covered_samples(state, event, metric)
+        state.evaluations.selectable(), key=lambda event: _covered_samples(state, event, metric)
     )
     best_samples = _covered_samples(state, best, metric)
     widest_samples = _covered_samples(state, widest, metric)
@@ -515,10 +524,10 @@ def _compare_coverage(
 
 def _add_target(summary: RunSummary, state: RunState, last: VersionEvaluated) -> None:
     """Add when ``evaluation.target`` was reached, and whether the final evaluation disagrees."""
-    reaching = [event for event in state.evaluations if event.reached_target]
-    if not reaching:
+    reaching = (event for event in state.evaluations if event.reached_target)
+    first = min(reaching, key=lambda event: event.version, default=None)
+    if first is None:
         return
-    first = min(reaching, key=lambda event: event.version)
     summary.target_round = first.version
 
     # The model that has reached the target is evaluated again at the end, possibly on more data.
@@ -655,13 +664,13 @@ def _add_sites(summary: RunSummary, state: RunState) -> None:
 
 def _find_unreported_metrics(state: RunState) -> list[str]:
     """Return the metrics that the study has asked for, and no round has had."""
-    if state.started is None or not state.with_quorum:
+    if state.started is None or not state.started.requested_metrics or not state.with_quorum:
         return []
     reported = set(state.train_metric_names)
     for evaluation in state.evaluations:
         reported.update(name.removeprefix(TEST_PREFIX) for name in evaluation.metrics)
         reported.update(evaluation.metrics)
-    return [name for name in state.started.requested_metrics or () if name not in reported]
+    return [name for name in state.started.requested_metrics if name not in reported]
 
 
 def _add_flaws(summary: RunSummary, state: RunState) -> None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from fedcore.reporting.plots.worker_round_trips import stragglers
-from fedcore.reporting.run_history import RunHistoryBuilder, WorkerRound
+from fedcore.reporting.run_history import RunHistoryBuilder
+from fedcore.reporting.worker_rounds import WorkerRound
 from support.events import make_event
 
 
@@ -115,3 +116,18 @@ def test_workers_are_in_the_order_of_their_numbers_and_parts_worst_first(log):
 def test_nothing_is_a_history_too():
     history = told([])
     assert (history.rounds, history.worker_totals(), history.incidents) == ([], [], [])
+
+
+def test_a_rollback_brings_back_the_earlier_curves_and_intervals():
+    def evaluated(version):
+        return make_event(
+            "evaluated",
+            version=version,
+            metrics={"roc_auc": 0.5},
+            intervals={"roc_auc": {"low": 0, "high": version, "method": "DeLong"}},
+            details={"roc_auc": {"kind": "roc", "x": [0, version], "y": [0, 1]}},
+        )
+
+    history = told([evaluated(1), evaluated(2), make_event("rolled_back", version=1)])
+    assert history.detailed == evaluated(1)
+    assert history.confidence_bands() == {"roc_auc": {1: (0, 1)}}

@@ -13,7 +13,8 @@ from fedcore.runs.csv_files import TableFiles, rebuild_tables
 from fedcore.runs.directory import new_run_dir, write_json
 from fedcore.runs.event_reader import read_end, read_events
 from fedcore.runs.model_files import publish_newest_version
-from fedcore.runs.summary import summarize
+from fedcore.runs.state import RunState
+from fedcore.runs.summary import summarize, summarize_state
 from support.checkpoints import write_checkpoint
 from support.events import event_line
 
@@ -222,8 +223,8 @@ def test_starting_processes_to_continue_a_run_is_not_a_restart(
         *read_events(tmp_path / run_files.EVENTS),
         first.model_copy(update={"resume": 1, "attempt": 9}),
     ]
-    summary = summarize(
-        events,
+    summary = summarize_state(
+        RunState.of(events),
         run_dir=tmp_path,
         job="job",
         worker_restarts=workers + crashes,

@@ -29,12 +29,12 @@ def test_skips_earlier_events(tmp_path):
     with (tmp_path / EVENTS).open("ab") as file:
         file.write(line("new"))
     assert names(tail.read()) == ["new"]
-    assert tail.read() == []
+    assert names(tail.read()) == []
 
 
 def test_a_line_is_taken_when_it_is_complete(tmp_path):
     tail = EventTail(tmp_path)
-    assert tail.read() == []
+    assert names(tail.read()) == []
     whole = line("a") + line("b")
     (tmp_path / EVENTS).write_bytes(whole[:-5])
     assert names(tail.read()) == ["a"]
@@ -82,7 +82,18 @@ def test_a_log_that_is_restored_without_its_last_events_is_followed_further(tmp_
 
     tail = EventTail(tmp_path)
     (tmp_path / EVENTS).write_bytes(at(1, "committed") + at(2, "lost") + at(3, "lost too"))
-    assert len(tail.read()) == 3
+    assert len(names(tail.read())) == 3
     (tmp_path / EVENTS).write_bytes(at(1, "committed") + at(4, "next"))
     assert names(tail.read()) == ["next"]
-    assert tail.read() == []
+    assert names(tail.read()) == []
+
+
+def test_a_read_ends_although_events_keep_coming(tmp_path):
+    tail = EventTail(tmp_path)
+    (tmp_path / EVENTS).write_bytes(line("a"))
+    events = tail.read()
+    assert next(events).worker == "a"
+    with (tmp_path / EVENTS).open("ab") as file:
+        file.write(line("b"))
+    assert names(events) == []
+    assert names(tail.read()) == ["b"]

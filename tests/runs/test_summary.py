@@ -8,7 +8,8 @@ import pytest
 
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.runs.caveats import describe_caveats
-from fedcore.runs.summary import End, RunSummary, summarize
+from fedcore.runs.state import RunState
+from fedcore.runs.summary import End, RunSummary, summarize, summarize_state
 from support.events import make_event
 
 
@@ -79,7 +80,8 @@ def test_metrics_of_an_older_version_are_not_those_of_the_final_model(two_rounds
 
 
 def test_an_unfinished_run_is_interrupted(two_rounds):
-    summary = summarize(two_rounds[:-1], run_dir=Path("/runs/a"), worker_restarts=5).to_json()
+    state = RunState.of(two_rounds[:-1])
+    summary = summarize_state(state, run_dir=Path("/runs/a"), worker_restarts=5).to_json()
     assert (summary["phase"], summary["reason"], summary["exit_code"]) == (
         "Interrupted",
         "Interrupted",

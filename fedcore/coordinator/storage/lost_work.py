@@ -97,8 +97,8 @@ def recover(
     written_in_resume = state.get("resume", 0)
     evaluations = [
         evaluation
-        for evaluation in past.evaluations
-        if evaluation.version == version and evaluation.resume >= written_in_resume
+        for evaluation in past.evaluations.of_version(version)
+        if evaluation.resume >= written_in_resume
     ]
 
     # 4. If the job's code has changed, the new code has to create the initial weights again if no

@@ -39,7 +39,8 @@ from fedcore.runs.directory import write_json
 from fedcore.runs.event_reader import read_events
 from fedcore.runs.event_tail import EventTail
 from fedcore.runs.model_files import publish_best_version, publish_newest_version
-from fedcore.runs.summary import end_event, summarize
+from fedcore.runs.state import RunState
+from fedcore.runs.summary import end_event, summarize_state
 from fedcore.runs.worker_notes import NOTES_SUFFIX
 from fedcore.spec import local_tls
 from fedcore.supervision.fault_injection import COORDINATOR, Faults
@@ -410,15 +411,13 @@ class _Runner:
                 reopen_run(path)
 
         # Record the supervisor's end, unless the coordinator has logged one.
-        events = list(read_events(path / EVENTS))
-        has_finished = any(isinstance(event, RunFinished) for event in events)
-        if end is not None and not has_finished:
+        state = RunState.of(read_events(path / EVENTS))
+        if end is not None and state.finished is None:
             if end.reason is EndReason.INTERRUPTED:
                 self._note(RunInterrupted(run_dir=str(path)))
             else:
-                last_event = events[-1] if events else None
-                finished = end_event(end, last_event)
-                events.append(finished)
+                finished = end_event(end, state.last)
+                state.feed(finished)
                 self._view.event(finished)
                 with self._reporting_write_errors():
                     self._tail.append_after(finished.to_line())
@@ -431,8 +430,8 @@ class _Runner:
             self._note(FaultNotInjected(kill=kill.process, round=kill.round))
         # Only the events know of the restarts of remote workers.
         is_remote = self._plan.has_remote_workers
-        summary = summarize(
-            events,
+        summary = summarize_state(
+            state,
             run_dir=path,
             job=self._plan.job.metadata.name,
             end=end,

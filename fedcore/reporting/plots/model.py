@@ -49,8 +49,8 @@ def _learning_curve(plot: LearningCurve) -> Figure:
     for label, band in plot.bands.items():
         versions = sorted(plot.lines[label])
         # NaN leaves a gap where a value has no interval.
-        low = [band[version].low if version in band else np.nan for version in versions]
-        high = [band[version].high if version in band else np.nan for version in versions]
+        no_interval = (np.nan, np.nan)
+        low, high = np.transpose([band.get(version, no_interval) for version in versions])
         color, _dash, _marker = _LINES[label]
         # A single interval has no area, so it is drawn as a wide edge.
         edge_width = 0 if len(band) > 1 else 8

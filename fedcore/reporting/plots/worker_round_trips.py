@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     from matplotlib.axis import Axis
     from matplotlib.figure import Figure
 
-    from fedcore.reporting.run_history import RunHistory, WorkerRound, WorkerTotals
+    from fedcore.reporting.run_history import RunHistory, WorkerTotals
+    from fedcore.reporting.worker_rounds import WorkerRound
 
 _ALL_WORKERS = 60
 _WORST_WORKERS = 40

@@ -15,6 +15,7 @@ from fedcore.runs.worker_notes import find_notes
 from fedcore.spec.loading import load_job
 from fedcore.supervision.supervisor import StartProcess
 from support.checkpoints import write_checkpoint
+from support.long_runs import BYTES_PER_ROUND, measure_growth
 
 JOB = """\
 apiVersion: fedcore.dev/v1alpha1
@@ -120,3 +121,7 @@ def test_a_worker_that_starts_with_edited_code_is_named(tmp_path, monkeypatch, e
             (tmp_path / "steps.py").write_text("RATE = 1\n" + edit)
             runner._start(StartProcess("worker-0", attempt=2))
         assert [note.worker for note in find_notes(directory.logs, "code_edited")] == workers
+
+
+def test_the_end_of_a_long_run_takes_little_memory(runner, tmp_path):
+    assert measure_growth(tmp_path / "run", lambda _: runner.conclude()) <= BYTES_PER_ROUND
