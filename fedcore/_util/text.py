@@ -70,9 +70,21 @@ def _escape_unprintable(character: str) -> str:
     return ascii(character).strip("'")
 
 
+def printable_lines(text: str) -> list[str]:
+    """Return the lines of an untrusted log, with tabs as spaces and control characters escaped."""
+    return [printable(line.expandtabs()) for line in text.splitlines()]
+
+
 def one_line(text: str) -> str:
     """Return untrusted text without line breaks, and with other control characters escaped."""
     return printable(" ".join(text.split()))
+
+
+def shorten(text: str, max_chars: int) -> str:
+    """Cut untrusted text, which may be megabytes long, and end it with "…" if so."""
+    if len(text) <= max_chars:
+        return text
+    return f"{text[: max_chars - 1]}…"
 
 
 def metric_value(value: float) -> str:

@@ -73,9 +73,13 @@ def is_text(path: FieldPath) -> bool:
 
 def literal_kind(path: FieldPath) -> str | None:
     """Return the kind of a field in `fedcore.spec.literals`, or of one around it, if any."""
-    while path and isinstance(path[-1], int) and not at(path):  # an item of a parameter's list
-        path = path[:-1]
-    return at(path).get(KIND_KEYWORD)
+    # An item of a parameter's list has no schema, nor has anything in it.
+    length = len(path)
+    while length > 1 and isinstance(path[length - 1], int) and isinstance(path[length - 2], int):
+        length -= 1
+    if length and isinstance(path[length - 1], int) and not at(path[:length]):
+        length -= 1
+    return at(path[:length]).get(KIND_KEYWORD)
 
 
 def kind(schema: Schema) -> str:

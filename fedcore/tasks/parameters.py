@@ -136,7 +136,10 @@ def _convert(name: str, text: str, annotation: Any) -> Any:
     if text.startswith("["):
         import yaml  # most workers do not need it
 
+        from fedcore._util.files.yaml_size import check_yaml_size
+
         with suppress(yaml.YAMLError, ValidationError):
+            check_yaml_size(text)
             return adapter.validate_python(yaml.load(text, yaml.BaseLoader))  # noqa: S506 - it creates only text
     raise InvalidParameterError(name, text, _describe(adapter))
 

@@ -102,11 +102,11 @@ def job_of(write, text, overrides=()):
             id="no job",
         ),
         pytest.param(
-            "[" * 1000, "job.yaml:1: not YAML: nested deeper than 64 levels", id="too deep"
+            "[" * 1000, "job.yaml:1: [0][0][0][0]: nested deeper than 64 levels", id="too deep"
         ),
         pytest.param(
             "a: &a [*a]",
-            "job.yaml:1: aliases (*name) expand to more than 100000 values",
+            "job.yaml:1: a[0]: the alias *a contains itself",
             id="an endless alias",
         ),
         pytest.param(
@@ -115,7 +115,7 @@ def job_of(write, text, overrides=()):
                 f"[{', '.join(['*' + 'abcdefghij'[i - 1]] * 9) if i else 'x'}]\n"
                 for i in range(10)
             ),
-            "job.yaml:1: aliases (*name) expand to more than 100000 values",
+            "job.yaml:6: f[6]: more than 100000 values once the aliases (*name) are expanded",
             id="an alias bomb",
         ),
         pytest.param(
@@ -523,6 +523,39 @@ def test_accepts_cluster_metadata_and_drops_the_status(write):
         + "status: {phase: Running}\n",
     )
     assert (job.metadata.uid, job.status) == ("u-1", None)
+
+
+@pytest.mark.parametrize(
+    ("addition", "expected"),
+    [
+        pytest.param(
+            f"    template: {{a: &a {'x' * 10_000}, b: [{'*a,' * 200}]}}\n",
+            "spec.workers.template.b: more than 1048576 characters once the aliases",
+            id="aliases",
+        ),
+        pytest.param(
+            f"    env: [{{name: V, value: x}}{', {name: V, value: $(V)$(V)}' * 63}]\n",
+            "spec.workers.env: with V, the values have 262143 characters",
+            id="references",
+        ),
+        pytest.param(
+            f"    env: [{{name: V, valueFrom: {{}}}}{', {name: V, value: $(V)$(V)}' * 63}]\n",
+            "spec.workers.env: with V, the values have",
+            id="references to a secret",
+        ),
+    ],
+)
+def test_a_small_file_is_measured_before_it_is_expanded(write, addition, expected):
+    (problem,) = problems_of(write(MINIMAL + addition))
+    assert expected in problem
+
+
+def test_the_errors_of_a_file_stay_short(write):
+    fields = "".join(f"    ? {number}{'x' * 2000}\n    : 1\n" for number in range(30))
+    *problems, last = problems_of(write(MINIMAL + fields))
+    assert len(problems) == 20
+    assert max(map(len, problems)) < 1000
+    assert last == "job.yaml: more than 20 errors; correct these to see the others"
 
 
 def test_anchors_and_aliases_are_followed(write):

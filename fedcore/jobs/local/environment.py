@@ -3,27 +3,24 @@
 from __future__ import annotations
 
 import os
-import re
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedcore._util.process.launcher import Launcher, limit_threads
+from fedcore.jobs.errors import JobError
 
 if TYPE_CHECKING:
     from fedcore.spec import Spec
 
 DATA_VARIABLE = "FEDCORE_DATA"
-_REFERENCE = re.compile(r"\$\$|\$\(([^)]*)\)")
 
 
 def worker_variables(spec: Spec) -> dict[str, str]:
     """Return the variables that ``workers.env`` adds to the environment of this process."""
-    variables: dict[str, str] = {}
-    for entry in spec.workers.env or ():
-        if entry.value_from is None:
-            variables[entry.name] = _expand(entry.value or "", variables)
-        elif entry.name in os.environ:
-            variables[entry.name] = os.environ[entry.name]
+    try:
+        variables = spec.workers.expand_env(os.environ)
+    except ValueError as error:  # only with the values from the shell
+        raise JobError(f"spec.workers.env: {error}") from None
     # The job's path is often that of a cluster, so --data takes precedence.
     if os.environ.get(DATA_VARIABLE):
         variables.pop(DATA_VARIABLE, None)
@@ -31,17 +28,6 @@ def worker_variables(spec: Spec) -> dict[str, str]:
     if "OMP_NUM_THREADS" in variables:
         limit_threads(variables)
     return variables
-
-
-def _expand(value: str, earlier: dict[str, str]) -> str:
-    """Replace ``$(NAME)`` and ``$$`` as Kubernetes does. An unknown name stays as it is."""
-
-    def replace(match: re.Match[str]) -> str:
-        if match[0] == "$$":
-            return "$"
-        return earlier.get(match[1], match[0])
-
-    return _REFERENCE.sub(replace, value)
 
 
 def choose_launcher(spec: Spec, launcher: Launcher | None) -> Launcher | None:

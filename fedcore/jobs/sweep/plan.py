@@ -16,7 +16,7 @@ from fedcore._util.files.fingerprint import hash_file
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.local.runs import RUNS
 from fedcore.jobs.sweep.project_version import ProjectVersion
-from fedcore.jobs.sweep.settings import MAX_RUNS, SETTINGS_FILE
+from fedcore.jobs.sweep.settings import SETTINGS_FILE, check_run_count
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import SUMMARY
 from fedcore.runs.summary import RunSummary
@@ -139,9 +139,7 @@ class SweepPlan:
 
 
 def _check_seeds(request: SweepRequest) -> None:
-    runs = len(request.settings) * max(len(request.seeds), 1)
-    if runs > MAX_RUNS:
-        raise JobError(f"these are {runs} runs; a sweep may have {MAX_RUNS}")
+    check_run_count(len(request.settings) * max(len(request.seeds), 1))
     if max(request.seeds, default=0) > MAX_SEED:
         raise JobError(f"a seed must not be above {MAX_SEED}")
     for setting in request.settings:

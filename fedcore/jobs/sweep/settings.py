@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import json
+import math
 import re
+from collections import Counter
 from itertools import product
 from typing import TYPE_CHECKING, NamedTuple
 
 import yaml
 
+from fedcore._util.files.yaml_size import YamlTooLargeError, check_yaml_size
 from fedcore.jobs.errors import JobError
+from fedcore.spec.loading import InvalidJobError
+from fedcore.spec.loading.files import read_text
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -30,8 +35,12 @@ def read_settings(file: Path) -> list[Setting]:
     """Read a YAML file that maps each name to fields and their values, or raise `JobError`."""
     # Values stay text, so that they mean the same as after --set.
     try:
-        root = yaml.compose(file.read_text("utf-8"), yaml.SafeLoader)
-    except (OSError, ValueError, yaml.YAMLError) as error:
+        text = read_text(file)
+        check_yaml_size(text)
+        root = yaml.compose(text, yaml.SafeLoader)
+    except InvalidJobError as error:
+        raise JobError(f"cannot read {error}") from None
+    except (ValueError, yaml.YAMLError) as error:
         raise JobError(f"cannot read {file}: {error}") from None
     settings = []
     for name, fields in _entries(root, file):
@@ -60,8 +69,11 @@ def parse_axis(text: str) -> list[Setting]:
     path, _, listed = text.partition("=")
     sequence = f"[{listed}]"
     try:
+        check_yaml_size(sequence)
         root = yaml.compose(sequence, yaml.SafeLoader)
         nodes = root.value if isinstance(root, yaml.SequenceNode) else []
+    except YamlTooLargeError as error:
+        raise ValueError(f"{path}: {error}") from None
     except yaml.YAMLError:
         nodes = []
     if not path or not nodes:
@@ -79,6 +91,7 @@ def format_axis(path: str, values: Sequence[object]) -> str:
 
 def combine(axes: Sequence[Sequence[Setting]]) -> list[Setting]:
     """Return every combination of one setting from each axis, or raise `JobError`."""
+    check_run_count(math.prod(map(len, axes)))
     settings: dict[str, Setting] = {}
     for parts in product(*axes):
         name = " ".join(part.name for part in parts) or "default"
@@ -87,12 +100,17 @@ def combine(axes: Sequence[Sequence[Setting]]) -> list[Setting]:
         assignments: list[tuple[str, str]] = []
         for part in parts:
             assignments += part.assignments
-        paths = [path for path, _ in assignments]
-        for path in paths:
-            if paths.count(path) > 1:
+        for path, times in Counter(path for path, _ in assignments).items():
+            if times > 1:
                 raise JobError(f'the setting "{name}" has two values for {path}')
         settings[name] = Setting(name, tuple(assignments))
     return list(settings.values())
+
+
+def check_run_count(runs: int) -> None:
+    """Raise `JobError` if a sweep may not have that many runs."""
+    if runs > MAX_RUNS:
+        raise JobError(f"these are {runs} runs; a sweep may have {MAX_RUNS}")
 
 
 def parse_seeds(text: str) -> list[int]:
@@ -101,7 +119,9 @@ def parse_seeds(text: str) -> list[int]:
     for part in text.split(","):
         match = re.fullmatch(r"\s*(\d{1,10})(?:-(\d{1,10}))?\s*", part)
         span = range(int(match[1]), int(match[2] or match[1]) + 1) if match else range(0)
-        if not 1 <= len(span) <= MAX_RUNS:
-            raise ValueError(f'"{part}" is neither a seed nor a short range such as 0-4')
-        seeds |= dict.fromkeys(span)
+        if not span:
+            raise ValueError(f'"{part}" is neither a seed nor a range such as 0-4')
+        seeds |= dict.fromkeys(span[: MAX_RUNS + 1])
+        if len(seeds) > MAX_RUNS:
+            raise ValueError(f"these are too many seeds; a sweep may have {MAX_RUNS} runs")
     return list(seeds)

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from fedcore.spec.field_schema import FieldPath, show_field
-from fedcore.spec.loading.errors import Problem, SourceLocation
+from fedcore.spec.loading.errors import MAX_PROBLEMS, InvalidJobError, Problem, SourceLocation
 
 
 @dataclass(slots=True)
@@ -31,10 +31,17 @@ class Draft:
         return SourceLocation(self.source)
 
     def add(self, path: FieldPath, message: str, location: SourceLocation | None = None) -> None:
-        """Add an error."""
+        """Add an error, after which the field gets no others. Raises like `add_problem`."""
         location = location or self.location(path)
-        self.problems.append(Problem.at(location, show_field(path), message))
+        self.add_problem(Problem.at(location, show_field(path), message))
         self.broken.add(path)
+
+    def add_problem(self, problem: Problem) -> None:
+        """Add an error, or raise `InvalidJobError` with those so far if there are too many."""
+        if len(self.problems) >= MAX_PROBLEMS:
+            message = f"more than {MAX_PROBLEMS} errors; correct these to see the others"
+            raise InvalidJobError([*self.problems, Problem(self.source, None, "", message)])
+        self.problems.append(problem)
 
 
 def is_within(path: FieldPath, outer: FieldPath) -> bool:

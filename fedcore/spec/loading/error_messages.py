@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any
 
-from fedcore._util.text import count
+from fedcore._util.text import count, shorten
 from fedcore.spec import field_schema as schema
 from fedcore.spec.field_schema import FieldPath, parse_field
 from fedcore.spec.loading.yaml_reader import plain_type
@@ -132,6 +132,4 @@ def show_value(value: Any, text: str | None = None) -> str:
     """
     if text is None or isinstance(value, str):
         text = json.dumps(value, ensure_ascii=False)
-    if len(text) > _MAX_SHOWN_CHARS:
-        return f"{text[: _MAX_SHOWN_CHARS - 1]}…"
-    return text
+    return shorten(text, _MAX_SHOWN_CHARS)

@@ -5,10 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Self
 
-from fedcore._util.text import printable
+from fedcore._util.text import printable, shorten
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+MAX_PROBLEMS = 20
+"""A job's check ends after this many errors."""
+_MAX_FIELD_CHARS = 400
+_MAX_MESSAGE_CHARS = 4000
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,10 +63,11 @@ class Problem:
 
     def __str__(self) -> str:
         location = SourceLocation(self.file, self.line)
+        message = shorten(self.message, _MAX_MESSAGE_CHARS)
         # The source of an override already names the field.
         if not self.field or self.field == self.override:
-            return printable(f"{location}: {self.message}")
-        return printable(f"{location}: {self.field}: {self.message}")
+            return printable(f"{location}: {message}")
+        return printable(f"{location}: {shorten(self.field, _MAX_FIELD_CHARS)}: {message}")
 
     def describe(self, override_prefix: str) -> str:
         """Like ``str``, for callers whose overrides do not come from ``--set``.
@@ -74,7 +80,7 @@ class Problem:
 
 
 class InvalidJobError(Exception):
-    """The job is invalid. ``problems`` has all errors, in the order of the file."""
+    """The job is invalid. ``problems`` has its errors, in the order of the file."""
 
     def __init__(self, problems: Sequence[Problem]) -> None:
         self.problems = sorted(

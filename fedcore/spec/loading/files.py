@@ -22,12 +22,14 @@ if TYPE_CHECKING:
 
 
 Settings = TypeVar("Settings")
-_MAX_BYTES = 1 << 20
+MAX_FILE_BYTES = 1 << 20
 """Maximum size of a job file. The API server accepts little more."""
 
 
-def load_job(path: Path, overrides: Sequence[tuple[str, str]] = ()) -> FederatedJob:
-    """Read a job file, YAML or JSON.
+def load_job(
+    path: Path, overrides: Sequence[tuple[str, str]] = (), *, text: str | None = None
+) -> FederatedJob:
+    """Read a job file, YAML or JSON. With ``text``, that stands in for its content.
 
     ``overrides`` replace fields of the file, for example ``("spec.quorum.percent", "100")``. Their
     values are parsed as YAML, unless the field is text.
@@ -38,7 +40,7 @@ def load_job(path: Path, overrides: Sequence[tuple[str, str]] = ()) -> Federated
         The job is invalid.
     """
     # A coordinator loads the jobs of others, so no parameter may make it read a file.
-    return check_draft(_read_draft(path, overrides))
+    return check_draft(_read_draft(path, overrides, text))
 
 
 def read_job(path: Path, overrides: Sequence[tuple[str, str]] = ()) -> Draft:
@@ -50,11 +52,11 @@ def read_job(path: Path, overrides: Sequence[tuple[str, str]] = ()) -> Draft:
         case {"spec": {"task": {"analysis": str(), "parameters": dict(parameters)}}}:
             for name in ("fit", "propensity"):
                 if str(parameters.get(name)).endswith(".json"):
-                    parameters[name] = _read_text(path.parent / parameters[name])
+                    parameters[name] = read_text(path.parent / parameters[name])
     return draft
 
 
-def _read_draft(path: Path, overrides: Sequence[tuple[str, str]]) -> Draft:
+def _read_draft(path: Path, overrides: Sequence[tuple[str, str]], text: str | None = None) -> Draft:
     """Read a job file without validating the job.
 
     Raises
@@ -63,7 +65,7 @@ def _read_draft(path: Path, overrides: Sequence[tuple[str, str]]) -> Draft:
         The file cannot be read or parsed.
     """
     source = str(path)
-    node = compose(_read_text(path), source)
+    node = compose(text or read_text(path), source)
     draft = Draft(source)
     if node is not None:
         draft.data = NodeReader(draft).read(node, ())
@@ -105,33 +107,34 @@ def load_settings(path: Path, kind: type[Settings]) -> Settings:
     Raises
     ------
     ValueError
-        The file cannot be read or is invalid. The message lists all errors, each with file, line
+        The file cannot be read or is invalid. The message lists the errors, each with file, line
         and field.
     """
-    draft = Draft(str(path))
     try:
-        node = compose(_read_text(path), draft.source)
-        if node is not None:
-            draft.data = NodeReader(draft, as_text=path.suffix != ".json").read(node, ())
-        settings = TypeAdapter(kind).validate_python(draft.data, strict=False)
+        return _read_settings(path, kind)
     except InvalidJobError as error:
-        draft.problems += error.problems
+        raise ValueError("; ".join(map(str, error.problems))) from None
+
+
+def _read_settings(path: Path, kind: type[Settings]) -> Settings:
+    draft = Draft(str(path))
+    node = compose(read_text(path), draft.source)
+    if node is not None:
+        draft.data = NodeReader(draft, as_text=path.suffix != ".json").read(node, ())
+    try:
+        settings = TypeAdapter(kind).validate_python(draft.data, strict=False)
     except ValidationError as error:
-        for details in error.errors():
+        for details in error.errors(include_url=False):
             # pydantic adds the step "[key]" if the error is about a key of a mapping.
             field = tuple(step for step in details["loc"] if step != "[key]")
             draft.add(field, validation_message(details))
-    else:
-        # The reader adds some problems to the draft without raising an error.
-        if not draft.problems:
-            return settings
-
-    # Report the problems of all steps. `InvalidJobError` is created only because it sorts them.
-    in_file_order = InvalidJobError(draft.problems).problems
-    raise ValueError("; ".join(map(str, in_file_order)))
+    # The reader adds some problems to the draft without raising an error.
+    if draft.problems:
+        raise InvalidJobError(draft.problems)
+    return settings
 
 
-def _read_text(path: Path) -> str:
+def read_text(path: Path) -> str:
     """Return the text of a YAML or JSON file, or raise `InvalidJobError`."""
     source = str(path)
     if path.suffix == ".py":
@@ -141,7 +144,7 @@ def _read_text(path: Path) -> str:
         raise invalid_file(source, f"is Python, not a job file; {advice}")
     try:
         with path.open("rb") as file:
-            content = file.read(_MAX_BYTES + 1)
+            content = file.read(MAX_FILE_BYTES + 1)
     except FileNotFoundError:
         yaml_names = [file.name for file in path.parent.glob("*.y*ml")]
         suggestion = schema.closest_word(path.name, yaml_names)
@@ -154,8 +157,8 @@ def _read_text(path: Path) -> str:
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
         raise invalid_file(source, f"cannot be read: {reason}") from None
-    if len(content) > _MAX_BYTES:
-        raise invalid_file(source, f"larger than {_MAX_BYTES // 2**20} MiB")
+    if len(content) > MAX_FILE_BYTES:
+        raise invalid_file(source, f"larger than {MAX_FILE_BYTES // 2**20} MiB")
 
     try:
         text = content.decode("utf-8-sig")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+import yaml
+
 from fedcore.spec import field_schema as schema
 from fedcore.spec.field_schema import FieldPath, parse_field, show_field
 from fedcore.spec.loading.draft import Draft, is_within
@@ -20,16 +22,19 @@ def apply(draft: Draft, overrides: Sequence[tuple[str, str]]) -> None:
         try:
             path = parse_field(name)
         except ValueError as error:
-            draft.problems.append(Problem.at(SourceLocation.of_override(name), "", str(error)))
+            draft.add_problem(Problem.at(SourceLocation.of_override(name), "", str(error)))
             continue
         location = SourceLocation.of_override(show_field(path), text)
         # The old value is replaced, so its location and its errors no longer apply.
         _forget_field(draft, path)
         try:
-            value = _parse_value(draft, text, path, location)
+            node = _parse_text(text, path, location)
         except InvalidJobError as error:
             draft.add(path, error.problems[0].message, location)
             continue
+        value: Any = node
+        if isinstance(node, yaml.Node):
+            value = NodeReader(draft, override=location.override).read(node, path)
         draft.locations[path] = location
         obstacle = _set_value(draft, path, value)
         if obstacle is not None:
@@ -47,14 +52,11 @@ def _forget_field(draft: Draft, path: FieldPath) -> None:
     draft.problems = [problem for problem in draft.problems if problem.field not in replaced_names]
 
 
-def _parse_value(draft: Draft, text: str, path: FieldPath, location: SourceLocation) -> Any:
+def _parse_text(text: str, path: FieldPath, location: SourceLocation) -> yaml.Node | str | None:
     # The value of a text field needs no quotes, even if it looks like a number.
     if schema.is_text(path):
         return text
-    node = compose(text, location.source)
-    if node is None:
-        return None
-    return NodeReader(draft, override=location.override).read(node, path)
+    return compose(text, location.source)
 
 
 def _set_value(draft: Draft, path: FieldPath, value: Any) -> str | None:

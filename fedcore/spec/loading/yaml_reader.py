@@ -13,22 +13,19 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import yaml
 
+from fedcore._util.files.yaml_size import YamlTooLargeError, check_yaml_size
 from fedcore.spec import KIND
 from fedcore.spec.field_schema import FieldPath, literal_kind, show_field
 from fedcore.spec.literals import PARAMETER, canonical_text, find_spelling_problem, is_boolean_word
-from fedcore.spec.loading.errors import Problem, SourceLocation, invalid_file
+from fedcore.spec.loading.errors import InvalidJobError, Problem, SourceLocation, invalid_file
 
 if TYPE_CHECKING:
     from fedcore.spec.loading.draft import Draft
 
-_MAX_DEPTH = 64
-"""Maximum levels of nesting. A pod template has about ten."""
-_MAX_VALUES = 100_000
-"""Maximum number of values after aliases are expanded, because nested aliases could fill the
-memory."""
-
 _LITERAL_SECTIONS = frozenset({"parameters", "args", "env"})
 """The fields whose values may be `fedcore.spec.literals`."""
+_SHOWN_STEPS = 4
+"""How much of its path names the place where a text gets too large."""
 _TAG_PREFIX = "tag:yaml.org,2002:"
 _NULL = re.compile(r"~|null|Null|NULL|")
 _TRUE = re.compile(r"(?i:true|yes|on)")
@@ -40,22 +37,9 @@ _PLAIN_TYPES = {"null": _NULL, "bool": _BOOL, "int": _INT, "float": _FLOAT}
 
 
 class _Loader(yaml.SafeLoader):
-    """Limits the depth, and replaces PyYAML's rules for the types of unquoted scalars."""
+    """Replaces PyYAML's rules for the types of unquoted scalars."""
 
     yaml_implicit_resolvers: ClassVar[dict[Any, Any]] = {}  # type: ignore[misc]  # the stubs take it for an instance's
-    depth = 0
-
-    def compose_node(self, parent: Any, index: Any) -> Any:
-        self.depth += 1
-        if self.depth > _MAX_DEPTH:
-            mark = self.get_mark()
-            raise yaml.MarkedYAMLError(
-                problem=f"nested deeper than {_MAX_DEPTH} levels", problem_mark=mark
-            )
-        try:
-            return super().compose_node(parent, index)
-        finally:
-            self.depth -= 1
 
 
 # PyYAML tries a pattern only on scalars that start with one of its characters.
@@ -87,7 +71,7 @@ def compose(text: str, source: str) -> yaml.Node | None:
     Raises
     ------
     InvalidJobError
-        The text is not YAML, or has several documents but not exactly one job.
+        The text is not YAML, exceeds a limit, or has several documents but not exactly one job.
     """
     documents = _parse_documents(text, source)
     if not documents:
@@ -113,12 +97,16 @@ def _parse_documents(text: str, source: str) -> list[yaml.Node]:
     """Return the documents that are not empty, or raise `InvalidJobError`."""
     documents: list[yaml.Node] = []
     try:
+        check_yaml_size(text)
         loader = _Loader(text)
         while loader.check_node():
             node = loader.get_node()
             is_empty = isinstance(node, yaml.ScalarNode) and not node.value
             if node is not None and not is_empty:
                 documents.append(node)
+    except YamlTooLargeError as error:
+        field = show_field(error.path[:_SHOWN_STEPS])
+        raise InvalidJobError([Problem(source, error.line, field, str(error))]) from None
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         line = None if mark is None else mark.line + 1
@@ -150,7 +138,7 @@ def _kind_of(document: yaml.Node) -> Any:
 
 
 class NodeReader:
-    """Turns YAML nodes into values, and records their sources and errors in a draft.
+    """Turns the nodes from `compose` into values, and records their sources and errors in a draft.
 
     Parameters
     ----------
@@ -165,7 +153,6 @@ class NodeReader:
         self._draft = draft
         self._override = override
         self._as_text = as_text
-        self._value_count = 0
 
     def read(self, node: yaml.Node, path: FieldPath, name_node: yaml.Node | None = None) -> Any:
         """Return the value of a node, and record in the draft where it was written.
@@ -176,19 +163,10 @@ class NodeReader:
         Raises
         ------
         InvalidJobError
-            Aliases expand to too many values.
+            The draft has too many errors.
         """
         text = node.value if isinstance(node, yaml.ScalarNode) else None
         location = self._locate(name_node or node, text)
-
-        # Aliases can expand a small file to a huge number of values. An alias that contains itself
-        # expands without end, which shows as a path that is too long.
-        self._value_count += 1
-        is_endless = len(path) > 2 * _MAX_DEPTH  # far deeper than the parser lets a text nest
-        if self._value_count > _MAX_VALUES or is_endless:
-            message = f"aliases (*name) expand to more than {_MAX_VALUES} values"
-            raise invalid_file(location.source, message, location.line)
-
         self._draft.locations[path] = location
         if isinstance(node, yaml.ScalarNode):
             return self._read_scalar(node, path)
@@ -221,11 +199,11 @@ class NodeReader:
             if name not in mapping:
                 mapping[name] = self._read_field(value_node, field, name_node)
                 continue
-            # The name is a duplicate. Append the problem directly, because `Draft.add` would mark
+            # The name is a duplicate. Use `add_problem`, because `Draft.add` would mark
             # the field as broken, and its first value should still be validated.
             location = self._locate(name_node)
             message = f"duplicate field, first on line {self._draft.locations[field].line}"
-            self._draft.problems.append(Problem.at(location, show_field(field), message))
+            self._draft.add_problem(Problem.at(location, show_field(field), message))
         return mapping
 
     def _read_name(self, node: yaml.Node, path: FieldPath) -> str | None:

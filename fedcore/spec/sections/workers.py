@@ -16,9 +16,10 @@ from fedcore.spec.field_types import Image, JobName, ObjectName, PublicKey
 from fedcore.spec.indexes import parse_indexes
 from fedcore.spec.literals import Word
 from fedcore.spec.rules import broken_rule, broken_rules, rule, rules
+from fedcore.spec.variable_references import expand_variables
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
 
 _VOLUME_KINDS = ("csi", "nfs", "ephemeral", "image", "configMap", "secret")
@@ -248,6 +249,17 @@ class Workers(Model):
             mode="json", by_alias=True, exclude_none=True, include={"resources", "env"}
         )
 
+    def expand_env(self, inherited: Mapping[str, str]) -> dict[str, str]:
+        """Return the values of ``env``, with ``inherited`` ones for ``valueFrom``.
+
+        Raise ValueError if they would be too long.
+        """
+        entries = [
+            (entry.name, (entry.value or "") if entry.value_from is None else None)
+            for entry in self.env or ()
+        ]
+        return expand_variables(entries, inherited)
+
     @property
     def trainers(self) -> int:
         """Number of workers that train. They have the lowest indexes."""
@@ -340,6 +352,16 @@ class Workers(Model):
             raise broken_rule(
                 "stateClaimName", "set stateClaimName or stateClaimTemplate, not both"
             )
+        return self
+
+    @model_validator(mode="after")
+    def _check_expanded_variables(self) -> Self:
+        # What a secret holds is not known yet, but it is not empty.
+        placeholders = {entry.name: "?" for entry in self.env or ()}
+        try:
+            self.expand_env(placeholders)
+        except ValueError as error:
+            raise broken_rule("env", str(error)) from None
         return self
 
     @model_validator(mode="after")

@@ -299,6 +299,8 @@ def _parse_format(assignment: str) -> tuple[str, Any]:
     import yaml
     from pydantic.alias_generators import to_snake
 
+    from fedcore._util.files.yaml_size import YamlTooLargeError, check_yaml_size
+
     key, equals, value = assignment.partition("=")
     if not equals or key in {"path", "person"}:
         raise ValueError(
@@ -308,7 +310,10 @@ def _parse_format(assignment: str) -> tuple[str, Any]:
     if not value.startswith(("[", "{")):
         return to_snake(key), value
     try:
+        check_yaml_size(value)
         return to_snake(key), yaml.load(value, yaml.BaseLoader)  # noqa: S506 - it makes only text
+    except YamlTooLargeError as error:
+        raise ValueError(f"--format: {key}: {error}") from None
     except yaml.YAMLError:
         raise ValueError(f"--format: the value of {key} is not valid YAML") from None
 

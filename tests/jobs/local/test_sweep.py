@@ -168,7 +168,7 @@ def test_a_malformed_file_is_refused(text):
         combine([read_settings(Path("sweep.yaml"))])
 
 
-@pytest.mark.parametrize("text", ["4-2", "-1", "a", "1,", "0-999999999"])
+@pytest.mark.parametrize("text", ["4-2", "-1", "a", "1,"])
 def test_bad_seeds_are_refused(text):
     with pytest.raises(ValueError, match="neither a seed"):
         parse_seeds(text)
