@@ -12,6 +12,8 @@ import json
 from enum import StrEnum
 from typing import TYPE_CHECKING, TypeAlias
 
+from fedcore.aggregation.tensors.json_members import read_members, read_string
+
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
@@ -45,13 +47,12 @@ def parse_roles(text: str, tensors: Collection[str]) -> Roles:
     ValueError
         It is not a JSON object, or has an unknown tensor or role.
     """
-    roles = json.loads(text)
-    if not isinstance(roles, dict):
-        raise ValueError("expected a JSON object")  # noqa: TRY004 - the file is wrong, not a caller
-    for name in roles:
+    roles = {}
+    for name, role in read_members(memoryview(text.encode())):
         if name not in tensors:
             raise ValueError(f"there is no tensor {name[:100]!r}")
-    return {name: TensorRole(role) for name, role in roles.items()}
+        roles[name] = TensorRole(read_string(role))
+    return roles
 
 
 def dump_roles(roles: Roles) -> str:

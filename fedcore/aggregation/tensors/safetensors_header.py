@@ -16,12 +16,14 @@ import json
 import math
 from dataclasses import dataclass, field, replace
 from functools import cached_property, lru_cache
+from itertools import islice
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import ml_dtypes
 import numpy as np
 
 from fedcore.aggregation.tensors.errors import InvalidHeaderError
+from fedcore.aggregation.tensors.json_members import read_members, read_string
 from fedcore.aggregation.tensors.roles import ROLES_KEY, Roles, TensorRole, dump_roles, parse_roles
 
 if TYPE_CHECKING:
@@ -32,6 +34,10 @@ PREFIX_BYTES = 8
 MAX_HEADER_BYTES = 16 * 2**20
 """Maximum header size, including the 8-byte length prefix. The format allows 100 MB; this is enough
 for about 150,000 tensors."""
+MAX_ENTRY_BYTES = 8 * 2**10
+"""Maximum size of the JSON object that describes one tensor. The longest shape takes 1 KiB."""
+MAX_METADATA_ENTRIES = 100_000
+"""Some libraries write one for each tensor."""
 MAX_RANK = 64
 MAX_EXTENT = 2**48
 """Largest dimension and offset: larger than any model, and small enough to keep the arithmetic on a
@@ -143,10 +149,9 @@ class Layout:
             raise InvalidHeaderError(
                 f"header length mismatch: got {len(raw)} bytes, expected {expected}"
             )
-        entries = _parse_json(raw[PREFIX_BYTES:])
-        metadata = entries.pop(_METADATA, None)
-        roles = _roles_from_metadata(metadata, entries)
-        tensors = [_parse_tensor(name, entry) for name, entry in entries.items()]
+        by_name, metadata = _parse_entries(memoryview(raw)[PREFIX_BYTES:])
+        roles = _roles_from_metadata(metadata, by_name)
+        tensors = list(by_name.values())
         # Empty tensors have the same offset as the next one: they come before it, in the order of
         # the header.
         tensors.sort(key=lambda tensor: (tensor.offset, tensor.nbytes))
@@ -164,9 +169,9 @@ class Layout:
             header_bytes=len(raw),
             data_bytes=end,
             roles=roles,
-            names=tuple(entries),
-            totals=(metadata or {}).get(_TOTALS_KEY, ""),
-            lineage=(metadata or {}).get(LINEAGE_KEY, ""),
+            names=tuple(by_name),
+            totals=metadata.get(_TOTALS_KEY, ""),
+            lineage=metadata.get(LINEAGE_KEY, ""),
         )
 
     def replaced(self, tensors: Iterable[Tensor], names: Iterable[str] | None = None) -> Layout:
@@ -296,27 +301,53 @@ def header_size(prefix: bytes | bytearray | memoryview, limit_bytes: int = MAX_H
     return size
 
 
-def _parse_json(text: bytes) -> dict[str, Any]:
-    """Parse a JSON object strictly: without duplicate keys, NaN or infinity."""
-    if not text.startswith(b"{"):
+def _parse_entries(text: memoryview) -> tuple[dict[str, Tensor], dict[str, str]]:
+    """Return a header's tensors by name, and its metadata. Stop at the first mistake."""
+    if text[:1] != b"{":
         raise InvalidHeaderError("the header is not a JSON object")
+    tensors = {}
+    metadata = {}
     try:
-        entries = json.loads(
-            text.decode("utf-8"),
-            object_pairs_hook=_refuse_duplicates,
-            parse_constant=_refuse_constant,
-        )
-    except UnicodeDecodeError as error:
+        for name, value in read_members(text):
+            if name == _METADATA:
+                metadata = _parse_metadata(value)
+            else:
+                tensors[name] = _parse_tensor(name, _parse_entry(name, value))
+    except InvalidHeaderError:
+        raise  # the next clause would catch it too
+    except ValueError as error:
+        raise InvalidHeaderError(f"invalid header: {error}") from None
+    return tensors, metadata
+
+
+def _parse_metadata(text: memoryview) -> dict[str, str]:
+    metadata: dict[str, str] = {}
+    if text == b"null":  # MLX writes this for files without metadata
+        return metadata
+    try:
+        for name, value in islice(read_members(text), MAX_METADATA_ENTRIES + 1):
+            metadata[name] = read_string(value)
+    except ValueError as error:
+        raise InvalidHeaderError(f"{_METADATA} must map strings to strings: {error}") from None
+    if len(metadata) > MAX_METADATA_ENTRIES:
+        raise InvalidHeaderError(f"{_METADATA} has more than {MAX_METADATA_ENTRIES} entries")
+    return metadata
+
+
+def _parse_entry(name: str, text: memoryview) -> Any:
+    """Parse the description of a tensor strictly: without duplicate keys, NaN or infinity."""
+    if len(text) > MAX_ENTRY_BYTES:
         raise InvalidHeaderError(
-            f"the header is not UTF-8: {error.reason} at byte {error.start}"
-        ) from error
+            f"the entry of tensor {_quote(name)} has more than {MAX_ENTRY_BYTES} bytes"
+        )
+    try:
+        return _STRICT_DECODER.raw_decode(str(text, "utf-8"))[0]
     except RecursionError:
-        raise InvalidHeaderError("the header is nested too deeply") from None
+        raise InvalidHeaderError(f"tensor {_quote(name)} is nested too deeply") from None
     except InvalidHeaderError:
         raise  # from one of the hooks; the next clause would catch it too
     except ValueError as error:  # includes JSONDecodeError, and integers with too many digits
-        raise InvalidHeaderError(f"the header is not JSON: {error}") from None
-    return dict(entries)
+        raise InvalidHeaderError(f"tensor {_quote(name)} is not JSON: {error}") from None
 
 
 def _refuse_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -334,18 +365,17 @@ def _refuse_constant(text: str) -> NoReturn:
     raise InvalidHeaderError(f"the header is not JSON: {text}")
 
 
-def _roles_from_metadata(metadata: Any, tensors: Collection[str]) -> Roles | None:
-    if metadata is None:  # MLX writes null for files without metadata
-        return None
-    if not isinstance(metadata, dict) or not all(
-        isinstance(value, str) for value in metadata.values()
-    ):
-        raise InvalidHeaderError("__metadata__ must map strings to strings")
+_STRICT_DECODER = json.JSONDecoder(
+    object_pairs_hook=_refuse_duplicates, parse_constant=_refuse_constant
+)
+
+
+def _roles_from_metadata(metadata: Mapping[str, str], tensors: Collection[str]) -> Roles | None:
     if ROLES_KEY not in metadata:
         return None
     try:
         return parse_roles(metadata[ROLES_KEY], tensors)
-    except (ValueError, RecursionError) as error:
+    except ValueError as error:
         raise InvalidHeaderError(
             f"{ROLES_KEY} in __metadata__ cannot be used: {_shorten(str(error))}"
         ) from None
@@ -370,7 +400,7 @@ def _parse_tensor(name: str, entry: Any) -> Tensor:
     if not _is_size_list(shape) or len(shape) > MAX_RANK:
         raise InvalidHeaderError(
             f"{label} has an invalid shape {_shorten(repr(shape))}; expected a list of up to "
-            f"{MAX_RANK} sizes"
+            f"{MAX_RANK} sizes below {MAX_EXTENT}"
         )
     if not _is_size_list(offsets) or len(offsets) != 2 or offsets[0] > offsets[1]:
         raise InvalidHeaderError(

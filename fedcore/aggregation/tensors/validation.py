@@ -102,8 +102,8 @@ class UpdateValidator:
             self._growth = growth if growth.can_exceed_limit else None
         self._base_exponents: dict[str, int] = {}
         """The highest exponent of each tensor of the global model, once it was needed."""
-        # Parsed JSON takes about fifty times the memory of its text, so the header may not be much
-        # longer than the global model's.
+        # A parsed header takes several times the memory of its text, so it may not be much longer
+        # than the global model's.
         self._max_header_bytes = MAX_HEADER_BYTES
         if base is not None:
             allowed_bytes = 2 * base.layout.header_bytes + _HEADER_SLACK_BYTES

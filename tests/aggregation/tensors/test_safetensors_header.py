@@ -88,16 +88,32 @@ def test_from_header_sorts_tensors_by_offset():
         pytest.param(b"[]", "not a JSON object", id="list"),
         pytest.param(b"", "not a JSON object", id="empty"),
         pytest.param(b"{", "not JSON", id="broken JSON"),
-        pytest.param(b'{"a":NaN}', "not JSON", id="NaN"),
+        pytest.param(b'{"a":{"shape":[NaN]}}', "not JSON", id="NaN"),
         pytest.param(b'{"\xff":1}', "not UTF-8", id="not UTF-8"),
         pytest.param(b'{"a":' * 100_000, "too deeply", id="deep objects"),
         pytest.param(b'{"a":' + b"[" * 100_000, "too deeply", id="deep lists"),
         pytest.param(b'{"a":{"shape":[' + b"9" * 5000 + b"]}}", "not JSON", id="endless number"),
-        pytest.param(b'{"a":1,"a":2}', "'a' appears twice", id="duplicate tensor"),
+        pytest.param(
+            b'{"a":%s,"a":{}}' % json.dumps(entry()).encode(),
+            "'a' appears twice",
+            id="duplicate tensor",
+        ),
+        pytest.param(
+            b'{"__metadata__":{"a":"","a":""}}', "'a' appears twice", id="duplicate metadata"
+        ),
+        pytest.param(b'{"__metadata__":{},}', "not JSON", id="comma at the end"),
+        pytest.param(b"{} {}", "more text follows", id="text after the end"),
+        pytest.param(b'{"a\n":{}}', "not JSON", id="line break in a name"),
+        pytest.param(
+            b'{"a":{"shape":' + b"[" * 4000 + b"]" * 4000 + b"}}", "tensor 'a'", id="deep shape"
+        ),
+        pytest.param(
+            {"__metadata__": {"fedcore.roles": "[[], []]"}}, "fedcore.roles", id="roles are a list"
+        ),
         pytest.param(
             b'{"a":{"dtype":"F32","dtype":"F32"}}', "'dtype' appears twice", id="duplicate member"
         ),
-        pytest.param({"a": 5}, "tensor 'a' must have", id="tensor is a number"),
+        pytest.param({"a": 5}, "'a' has the wrong type", id="tensor is a number"),
         pytest.param({"a": entry(more=1)}, "tensor 'a' must have", id="unknown member"),
         pytest.param(
             {"a": {"dtype": "F32", "shape": []}}, "tensor 'a' must have", id="missing member"
@@ -144,6 +160,19 @@ def test_from_header_refuses(header, message):
         Layout.from_header(encode(header))
     assert message in str(refused.value)
     assert len(str(refused.value)) < 1000
+
+
+@given(
+    names=st.lists(st.text(st.sampled_from('{}[]",:\\ a\n\U0001f600')), unique=True, max_size=4),
+    indent=st.sampled_from([None, 0, "\t"]),
+    is_ascii=st.booleans(),
+)
+def test_any_spelling_of_json_is_read(names, indent, is_ascii):
+    header = {name: entry(shape=(0,), offsets=(0, 0)) for name in names}
+    header["__metadata__"] = {"fedcore.totals": "".join(names)} | dict.fromkeys(names, "}")
+    text = json.dumps(header, indent=indent, ensure_ascii=is_ascii)
+    layout = Layout.from_header(encode(text.encode()))
+    assert (list(layout.names), layout.totals) == (names, "".join(names))
 
 
 def test_header_size_refuses_a_length_that_is_too_large():
