@@ -39,8 +39,8 @@ _TLS_HANDSHAKE = b"\x16"
 """First byte of every TLS connection. No HTTP request starts with it."""
 _TIMED_OUT = b"HTTP/1.1 408 Request Timeout\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
 _HEAD_TOO_LONG = (
-    b"HTTP/1.1 431 Request Header Fields Too Large\r\nContent-Length: 0\r\nConnection: close\r\n"
-    b"\r\n"
+    b"HTTP/1.1 431 Request Header Fields Too Large\r\nContent-Type: application/json\r\n"
+    b"Content-Length: %d\r\nConnection: close\r\n\r\n"
 )
 _RECEIVE_BYTES = 256 * 1024
 _UNSENT_BYTES = 256 * 1024
@@ -142,9 +142,8 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
             loop=asyncio.get_running_loop(),
             access_log=None,  # type: ignore[arg-type]  # it would hold the console's secret
             auto_decompress=False,
-            # Reading stops at `head_bytes`, so aiohttp notices a field that is too long only if its
-            # own limit is lower.
-            max_field_size=limits.head_bytes - 1024,
+            max_line_size=limits.head_bytes,
+            max_field_size=limits.head_bytes,
             lingering_time=limits.linger_seconds,
         )
         self.address = address
@@ -356,6 +355,9 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
         self.data_received(bytes(self._context.receive_buffer[:size_bytes]))
         if self._readable_bytes <= 0 and self.transport is not None:
             self.transport.pause_reading()
+            # If aiohttp still waits for a request, its headers have taken all that may be read.
+            if self._waiter is not None and not self._waiter.done():
+                self._refuse_long_head()
 
     def pause_writing(self) -> None:
         """Start the deadline for a client that has fallen behind in reading its response."""
@@ -397,15 +399,24 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
         else:
             log_repeated("request_refused", "", reason="malformed", address=self.address)
             if isinstance(exc, LineTooLong):
-                refusal = HttpError(
-                    431, f"the request headers exceed {self.limits.head_bytes} bytes"
-                )
+                refusal = self._head_too_long()
             else:
                 refusal = HttpError(status, message or "this is not HTTP")
         response = refusal.to_response()
         response.force_close()
         response.headers["Connection"] = "close"
         return response
+
+    def _head_too_long(self) -> HttpError:
+        return HttpError(431, f"the request headers exceed {self.limits.head_bytes} bytes")
+
+    def _refuse_long_head(self) -> None:
+        """Answer in place of aiohttp, which has not seen a request, and close the connection."""
+        assert self.transport is not None
+        log_repeated("request_refused", "", reason="malformed", address=self.address)
+        body = self._head_too_long().body
+        self.transport.write(_HEAD_TOO_LONG % len(body) + body)
+        self.abort()
 
     # -- deadlines ---------------------------------------------------------------------------------
 
@@ -419,9 +430,7 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
         if self._is_arriving:
             self.report_refusal("stalled")
             if self.transport is not None:
-                # Headers that exceed the limit are not read further, so they never end either.
-                response = _TIMED_OUT if self._readable_bytes > 0 else _HEAD_TOO_LONG
-                self.transport.write(response)
+                self.transport.write(_TIMED_OUT)
         self.abort()
 
     def _reader_timed_out(self) -> None:

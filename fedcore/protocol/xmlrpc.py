@@ -148,7 +148,7 @@ class MethodCall:
 
 @dataclass(frozen=True, slots=True)
 class Credential:
-    """The secret that a caller has sent: its token to register, or else its session."""
+    """The secret that a caller has sent: its session, or its token if it needs no session."""
 
     method: str
     secret: str = field(repr=False)
@@ -277,12 +277,15 @@ class _Document:
     def __init__(self, root: str) -> None:
         self.reader = _DocumentReader()
         self._root = root
+        self._markup_bytes = 0
+        """The bytes that have arrived since Expat has last reported a tag or a text."""
         self._expat = DefusedExpatParser(self.reader, forbid_dtd=True)  # type: ignore[arg-type] # any object with its methods will do
         # Without this, Expat passes text on for each line and each 8 KiB.
         self._expat._parser.buffer_text = True  # type: ignore[attr-defined] # noqa: SLF001
         self._expat._parser.buffer_size = _PIECE_BYTES  # type: ignore[attr-defined] # noqa: SLF001
 
     def feed(self, data: bytes | bytearray | memoryview) -> None:
+        events_before = self.reader.events
         try:
             self._expat.feed(data)
         except InvalidXmlError:
@@ -293,6 +296,12 @@ class _Document:
             raise InvalidXmlError(f"not XML: {error}") from error
         if self.reader.root not in {"", self._root}:
             raise InvalidXmlError(f"expected a {self._root}")
+        # Expat reports a tag only at its end, and then builds all of its attributes at once.
+        self._markup_bytes += len(data)
+        if self.reader.events > events_before:
+            self._markup_bytes = 0
+        if self._markup_bytes > _MAX_MARKUP_BYTES:
+            raise InvalidXmlError(f"a tag or comment is longer than {_MAX_MARKUP_BYTES} bytes")
 
     def close(self) -> _DocumentReader:
         try:
@@ -313,6 +322,8 @@ are refused: they cost 40 times as much as base64.
 _MAX_DEPTH = 40
 """Maximum nesting depth of elements. An array or struct takes three or four, so values nest about
 ten levels deep."""
+_MAX_MARKUP_BYTES = 2**20
+"""Maximum length of a tag or a comment, give or take the size of the pieces that are fed."""
 _MAX_TEXT = {
     "methodName": 128,
     "name": MAX_SUM_NAME_CHARS,  # a masked metric is sent under a name that lists its classes
@@ -412,6 +423,8 @@ class _DocumentReader:
         The member ``token`` of a struct that is a parameter.
     complete : bool
         Whether the root element has ended.
+    events : int
+        The number of start tags and pieces of text so far.
     """
 
     def __init__(self) -> None:
@@ -421,6 +434,7 @@ class _DocumentReader:
         self.fault: Any = None
         self.token: str | None = None
         self.complete = False
+        self.events = 0
         self._element_count = 0
         # The stack of open elements. The first stands for the document, and has no tag.
         self._open = [_Element("")]
@@ -430,6 +444,7 @@ class _DocumentReader:
 
     def start(self, tag: str, attributes: Mapping[str, str]) -> None:  # noqa: ARG002 - XML-RPC has no attributes
         """Open an element, if the grammar and the limits allow it here."""
+        self.events += 1
         self._element_count += 1
         if self._element_count > MAX_ELEMENTS:
             raise InvalidXmlError(
@@ -453,6 +468,7 @@ class _DocumentReader:
 
     def data(self, text: str) -> None:
         """Add a piece of text to the innermost open element."""
+        self.events += 1
         element = self._open[-1]
         if element.decoded is not None:  # only a <base64> element has this buffer
             _decode_base64(element, text)

@@ -20,13 +20,7 @@ from fedcore.http_server.errors import HttpError
 from fedcore.protocol.errors import InvalidXmlError, RpcFaultError
 from fedcore.protocol.messages import RPC_PATH, FaultCode
 from fedcore.protocol.methods import METHODS, RPC_CODES, check_params, method_label
-from fedcore.protocol.xmlrpc import (
-    CallParser,
-    Credential,
-    MethodCall,
-    encode_fault,
-    encode_response,
-)
+from fedcore.protocol.xmlrpc import CallParser, MethodCall, encode_fault, encode_response
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -39,7 +33,10 @@ if TYPE_CHECKING:
 _XML = "text/xml"
 _REGISTER = "fedcore.register"
 _SUBMIT = "fedcore.submit"
-_WITHOUT_SESSION = frozenset({"fedcore.challenge", "fedcore.keep_log"})
+_KEEP_LOG = "fedcore.keep_log"
+_CHALLENGE = "fedcore.challenge"
+_WITH_TOKEN = frozenset({_REGISTER, _KEEP_LOG})
+_WITHOUT_SESSION = frozenset({_CHALLENGE, _KEEP_LOG})
 _LONG_POLLS = frozenset({"fedcore.next_task", "fedcore.heartbeat"})
 _FAULTS = {413: FaultCode.TOO_LARGE, 503: FaultCode.BUSY}
 """The fault that stands for an HTTP status; any other status is a bad request."""
@@ -147,7 +144,7 @@ class RpcEndpoint:
                     continue
                 connection.reserve_memory(body.received)
                 if needs_slot and parser.method:  # the method's name has been parsed
-                    _require_submit(parser.method, body.length)
+                    self._require_submit(parser.method, body.length)
                     if has_credential:
                         connection.reserve_memory(0)
                         await self._take_submit_slot(parser, bearer, slots)
@@ -177,7 +174,15 @@ class RpcEndpoint:
         parser.feed(bytes(await body.read(allowed_bytes)))
         # A small call takes too little memory to matter, and is checked when it is complete.
         is_large = body.received > SMALL_BODY_BYTES
-        return is_large and self._check_credential(parser.credential(), body, connection)
+        return is_large and self._check_credential(parser, body, connection)
+
+    def _require_submit(self, method: str, size_bytes: int) -> None:
+        if method != _SUBMIT:
+            message = (
+                f"the call has {size_bytes} bytes; only {_SUBMIT} may have more than "
+                f"{self._limits.rpc_bytes}"
+            )
+            raise HttpError(413, message, reason="too_large")
 
     async def _take_submit_slot(
         self, parser: CallParser, bearer: str, slots: AsyncExitStack
@@ -188,7 +193,7 @@ class RpcEndpoint:
         await slots.enter_async_context(self._submits.taken(worker))
 
     def _check_credential(
-        self, credential: Credential | None, body: RequestBody, connection: ClientConnection
+        self, parser: CallParser, body: RequestBody, connection: ClientConnection
     ) -> bool:
         """Return whether the credential has arrived and is valid, and authenticate if so.
 
@@ -196,19 +201,25 @@ class RpcEndpoint:
         """
         early_bytes = self._limits.early_bytes
         is_long = body.length > early_bytes
+        credential = parser.credential() if _takes_credential(parser.method) else None
         if credential is None:
             if is_long and body.received >= early_bytes:
-                raise _unauthorized(
-                    FaultCode.UNAUTHORIZED, f"no credential within the first {early_bytes} bytes"
+                message = (
+                    f"the call has {body.length} bytes, and no session or token within the first "
+                    f"{early_bytes}"
                 )
+                raise _fault(FaultCode.TOO_LARGE, message, "too_large")
             return False
-        if credential.method == _REGISTER:
+        if credential.method in _WITH_TOKEN:
             if self._admit(connection, self._app.check_token(credential.secret)):
                 return True
             raise _unauthorized(FaultCode.UNAUTHORIZED, "the token is wrong")
         if self._admit(connection, self._app.authenticate(credential.secret)):
             return True
         if is_long:
+            # Registering again would not help a call that is too large for anyone.
+            if body.length > self._limits.rpc_bytes:
+                self._require_submit(parser.method, body.length)
             raise _unauthorized(FaultCode.UNKNOWN_SESSION, "unknown session; register again")
         # A short call is read completely, so that the application can give a better reason.
         return False
@@ -307,10 +318,8 @@ def _is_long_poll(method: str, params: list[Any]) -> bool:
     return method in _LONG_POLLS
 
 
-def _require_submit(method: str, size_bytes: int) -> None:
-    if method != _SUBMIT:
-        message = f"the call has {size_bytes} bytes; only {_SUBMIT} may be that long"
-        raise HttpError(413, message, reason="too_large")
+def _takes_credential(method: str) -> bool:
+    return method in METHODS and method != _CHALLENGE and not method.startswith("system.")
 
 
 def _fault(

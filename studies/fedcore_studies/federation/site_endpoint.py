@@ -119,9 +119,17 @@ class SiteEndpoint(ABC):
             parser.feed(bytes(await body.read(SMALL_BODY_BYTES - body.received)))
 
         # 2. Anyone may ask for a challenge. Every other call begins with the answer to one.
-        if parser.method == _CHALLENGE:
+        is_challenge = parser.method == _CHALLENGE
+        credential = None if is_challenge else parser.credential()
+        if credential is None and body.remaining:
+            connection.report_refusal("too_large")
+            raise RpcFaultError(
+                FaultCode.TOO_LARGE,
+                f"the call has {body.length} bytes, and no token within the first "
+                f"{SMALL_BODY_BYTES}",
+            )
+        if is_challenge:
             return _challenge(challenger, parser.close())
-        credential = parser.credential()
         token = "" if credential is None else credential.secret
         caller = self._authenticate(challenger, token, connection)
 

@@ -183,7 +183,7 @@ def fault(answer):
             id="GET with a body",
         ),
         pytest.param(
-            "GET / HTTP/1.1\r\nHost: a\r\nX: " + "x" * 32_000 + "\r\n\r\n",
+            "GET / HTTP/1.1\r\nHost: a\r\nX: " + "x" * 33_000 + "\r\n\r\n",
             431,
             [],
             id="huge header",
@@ -260,12 +260,13 @@ def test_a_known_client_may_idle_but_not_send_a_head_slowly(serve):
         assert client.answer()[0] == 408
 
 
-@pytest.mark.slow
-def test_a_head_of_many_short_lines_is_not_read_beyond_the_limit(serve):
-    running = serve(head_seconds=2.0)
+def test_a_head_of_many_short_lines_is_refused_without_waiting_for_its_end(serve):
+    running = serve()
     with running.connect() as client:
         client.request("GET", "/healthz", **{f"X_{number}": "x" * 1000 for number in range(40)})
-        assert client.answer()[0] == 431
+        status, _, body = client.answer()
+    assert status == 431
+    assert b"exceed 32768 bytes" in body
 
 
 @pytest.mark.parametrize(
@@ -416,7 +417,7 @@ BIG = {"weights": bytes(2_000_000)}
             id="in the header",
         ),
         pytest.param(
-            encode_call("fedcore.submit", [BIG]), {}, FaultCode.UNAUTHORIZED, id="no session at all"
+            encode_call("fedcore.submit", [BIG]), {}, FaultCode.TOO_LARGE, id="no session at all"
         ),
         pytest.param(
             encode_call("fedcore.register", [{"token": "x", **BIG}]),
@@ -427,8 +428,32 @@ BIG = {"weights": bytes(2_000_000)}
         pytest.param(
             encode_call("fedcore.register", [{"weights": bytes(500_000), "token": TOKEN}]),
             {},
-            FaultCode.UNAUTHORIZED,
+            FaultCode.TOO_LARGE,
             id="token too late",
+        ),
+        pytest.param(
+            encode_call("fedcore.keep_log", ["guess", bytes(500_000)]),
+            {},
+            FaultCode.UNAUTHORIZED,
+            id="a log with a wrong token",
+        ),
+        pytest.param(
+            encode_call("fedcore.keep_log", [TOKEN, bytes(2_000_000)]),
+            {},
+            FaultCode.TOO_LARGE,
+            id="a log beyond the limit of a call",
+        ),
+        pytest.param(
+            encode_call("fedcore.status", ["guess", BIG]),
+            {},
+            FaultCode.TOO_LARGE,
+            id="too large for any session",
+        ),
+        *(
+            pytest.param(
+                encode_call(method, ["x", bytes(500_000)]), {}, FaultCode.TOO_LARGE, id=method
+            )
+            for method in ("fedcore.challenge", "system.methodHelp", "fedcore.nonsense")
         ),
         pytest.param(
             encode_call("fedcore.status", [SESSION, BIG]),

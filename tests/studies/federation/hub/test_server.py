@@ -221,7 +221,7 @@ LONG_REPORT = {"refused": {str(number): "x" * 200 for number in range(1000)}}
 
 
 @pytest.mark.parametrize(
-    ("length", "problem"), [(MAX_CALL_BYTES, "unauthorized"), (MAX_CALL_BYTES + 1, "too_large")]
+    ("length", "problem"), [(MAX_CALL_BYTES, "no token within"), (MAX_CALL_BYTES + 1, "at most")]
 )
 def test_a_long_call_without_a_token_is_refused_before_it_has_arrived(hub, length, problem):
     with hub.connect() as client:
