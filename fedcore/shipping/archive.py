@@ -17,8 +17,9 @@ import zlib
 from collections import Counter
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
+from itertools import pairwise
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore.shipping.errors import ProjectError
 
@@ -54,7 +55,11 @@ _SECRET_NAMES = (
     "id_rsa",
 )
 _PRIVATE_KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY[A-Z ]*-----")
+_NOT_PADDING = re.compile(rb"[^\0]")
 _LARGEST_FILES_SHOWN = 3
+_HOW_TO_SHRINK = (
+    "List unneeded files in .fedcoreignore and mount data with workers.data, or build an image"
+)
 _DECODING_ERRORS = (
     tarfile.TarError,
     zlib.error,
@@ -103,6 +108,11 @@ def pack(folder: Path, files: Iterable[Path]) -> ProjectArchive:
         A file cannot be read.
     """
     paths = {file.relative_to(folder).as_posix(): file for file in files}
+    if len(paths) > _MAX_FILES:
+        raise ProjectError(
+            f"{folder} has {len(paths):,} files; a project may have {_MAX_FILES:,}. "
+            f"{_HOW_TO_SHRINK}"
+        )
     sizes = {name: path.stat().st_size for name, path in paths.items()}
     total_bytes = sum(sizes.values())
     if total_bytes > MAX_UNPACKED_BYTES:
@@ -118,12 +128,13 @@ def pack(folder: Path, files: Iterable[Path]) -> ProjectArchive:
             contents[name] = content
 
     executable = {name for name in contents if paths[name].stat().st_mode & stat.S_IXUSR}
-    data = pack_files(contents, executable)
-    if len(data) > MAX_BYTES:
+    buffer = _BoundedBuffer()
+    try:
+        _write_archive(buffer, contents, executable)
+    except BufferError:
         included_sizes = {name: sizes[name] for name in contents}
-        raise _project_too_large(
-            f"{folder} has {len(data):,} bytes after compression", included_sizes
-        )
+        raise _project_too_large(f"{folder} is too large", included_sizes) from None
+    data = buffer.getvalue()
     read_archive(data)  # tell the author now what a pod or a site would refuse
     return ProjectArchive(data, tuple(contents), tuple(secrets))
 
@@ -131,6 +142,22 @@ def pack(folder: Path, files: Iterable[Path]) -> ProjectArchive:
 def pack_files(contents: Mapping[str, bytes], executable: Collection[str] = ()) -> bytes:
     """Return the archive of these files, which are given by their relative paths."""
     buffer = io.BytesIO()
+    _write_archive(buffer, contents, executable)
+    return buffer.getvalue()
+
+
+class _BoundedBuffer(io.BytesIO):
+    """Ends the compression of a project with a BufferError, as soon as it exceeds `MAX_BYTES`."""
+
+    def write(self, data: Any) -> int:
+        if self.tell() + len(data) > MAX_BYTES:
+            raise BufferError
+        return super().write(data)
+
+
+def _write_archive(
+    buffer: io.BytesIO, contents: Mapping[str, bytes], executable: Collection[str]
+) -> None:
     with (
         gzip.GzipFile(fileobj=buffer, mode="wb", mtime=0) as compressed,
         tarfile.open(fileobj=compressed, mode="w") as tar,
@@ -140,7 +167,6 @@ def pack_files(contents: Mapping[str, bytes], executable: Collection[str] = ()) 
             member.size = len(content)
             member.mode = 0o755 if name in executable else 0o644
             tar.addfile(member, io.BytesIO(content))
-    return buffer.getvalue()
 
 
 def read_archive(
@@ -164,47 +190,57 @@ def read_archive(
                 "submit it again"
             )
     try:
-        files = _read_tar(_decompress(data))
+        return _read_tar(_decompress(data))
     except _DECODING_ERRORS as error:
         raise ProjectError(f"the archive is damaged: {error}") from error
-    _check_distinct([name for name, _ in files])
-    return dict(files)
 
 
 def _decompress(data: bytes) -> bytes:
     """Return the tar file. A small archive can expand to gigabytes, so stop at the limit."""
     with gzip.GzipFile(fileobj=io.BytesIO(data)) as compressed:
-        tar_bytes = compressed.read(MAX_UNPACKED_BYTES + _MAX_FILES * _MAX_HEADER_BYTES)
-        if compressed.read(1):
+        # Measure it first, so that one which is too large takes no memory.
+        max_bytes = MAX_UNPACKED_BYTES + _MAX_FILES * _MAX_HEADER_BYTES
+        size_bytes = compressed.seek(max_bytes + 1)
+        if size_bytes > max_bytes:
             raise _archive_too_large()
-    return tar_bytes
+        compressed.seek(0)
+        return compressed.read(size_bytes)
 
 
-def _read_tar(tar_bytes: bytes) -> list[tuple[str, ArchivedFile]]:
-    """Return the files of a tar file with their paths, which may repeat."""
-    files: list[tuple[str, ArchivedFile]] = []
-    total_bytes = 0
+def _read_tar(tar_bytes: bytes) -> dict[str, ArchivedFile]:
+    """Check all headers of a tar file, and only then copy its files out."""
     with tarfile.open(fileobj=io.BytesIO(tar_bytes), mode="r:") as tar:
-        for member in tar:
-            is_regular = member.isfile() and not member.issparse() and member.size >= 0
-            if not is_regular or not _is_plain_path(member.name):
-                raise ProjectError(
-                    "the archive may contain only regular files below its root, "
-                    f"not {member.name[:200]!r}"
-                )
-            total_bytes += member.size
-            if total_bytes > MAX_UNPACKED_BYTES or len(files) == _MAX_FILES:
-                raise _archive_too_large()
+        members = _list_members(tar)
+        # tarfile takes a damaged header for the end, after which only padding may follow.
+        if _NOT_PADDING.search(tar_bytes, tar.offset):
+            raise ProjectError("the archive is damaged: it has data after its last file")
+        names = [PurePosixPath(member.name).as_posix() for member in members]
+        _check_distinct(names)
 
+        files = {}
+        for name, member in zip(names, members, strict=True):
             stream = tar.extractfile(member)
             assert stream is not None
-            file = ArchivedFile(stream.read(), executable=bool(member.mode & stat.S_IXUSR))
-            files.append((PurePosixPath(member.name).as_posix(), file))
-
-        # tarfile takes a damaged header for the end, after which only padding may follow.
-        if tar_bytes[tar.offset :].strip(b"\0"):
-            raise ProjectError("the archive is damaged: it has data after its last file")
+            files[name] = ArchivedFile(stream.read(), executable=bool(member.mode & stat.S_IXUSR))
     return files
+
+
+def _list_members(tar: tarfile.TarFile) -> list[tarfile.TarInfo]:
+    members: list[tarfile.TarInfo] = []
+    total_bytes = 0
+    for member in tar:
+        _check_path_length(member.name)
+        is_regular = member.isfile() and not member.issparse() and member.size >= 0
+        if not is_regular or not _is_plain_path(member.name):
+            raise ProjectError(
+                "the archive may contain only regular files below its root, "
+                f"not {member.name[:200]!r}"
+            )
+        total_bytes += member.size
+        if total_bytes > MAX_UNPACKED_BYTES or len(members) == _MAX_FILES:
+            raise _archive_too_large()
+        members.append(member)
+    return members
 
 
 def unpack(data: bytes, sha256: str | None, folder: Path) -> None:
@@ -229,35 +265,36 @@ def unpack(data: bytes, sha256: str | None, folder: Path) -> None:
         raise ProjectError(f"cannot unpack the archive: {error}") from error
 
 
+def _check_path_length(name: str) -> None:
+    if len(name) > _MAX_PATH_CHARS:
+        allowed = f"a path may have {_MAX_PATH_CHARS} characters"
+    elif any(len(part) > _MAX_NAME_BYTES for part in name.encode(errors="replace").split(b"/")):
+        allowed = f"the name of a file or folder may have {_MAX_NAME_BYTES} bytes"
+    else:
+        return
+    raise ProjectError(f"the path that starts with {name[:80]!r} is too long; {allowed}")
+
+
 def _is_plain_path(name: str) -> bool:
     """Return whether a path stays below the root, and can be shown and created as it is."""
-    if len(name) > _MAX_PATH_CHARS:
-        return False
     # Unicode's categories "C" are control characters and others that are invisible.
     if any(unicodedata.category(character).startswith("C") for character in name):
         return False
     path = PurePosixPath(name)
-    if not path.parts or path.is_absolute() or ".." in path.parts:
-        return False
-    return all(len(part.encode()) <= _MAX_NAME_BYTES for part in path.parts)
+    return bool(path.parts) and not path.is_absolute() and ".." not in path.parts
 
 
 def _check_distinct(names: Sequence[str]) -> None:
     """Refuse files that would overwrite each other, so that what is reviewed is what runs."""
     # Some file systems ignore case, and how accents are encoded.
-    folded_names = [unicodedata.normalize("NFD", name).casefold() for name in names]
-    # A file cannot have the name of a folder either, so start with the paths of all folders: each
-    # part of a name that ends before a slash.
-    taken: set[str] = set()
-    for folded in folded_names:
-        taken.update(folded[: slash.start()] for slash in re.finditer("/", folded))
-
-    for name, folded in zip(names, folded_names, strict=True):
-        if folded in taken:
+    folded = [(unicodedata.normalize("NFD", name).casefold() + "/", name) for name in names]
+    # A file cannot have the name of a folder either. With a slash at its end, a path is sorted
+    # directly before those that are the same or lie below it.
+    for (path, name), (next_path, _) in pairwise(sorted(folded)):
+        if next_path.startswith(path):
             raise ProjectError(
                 f"the archive has {name!r} twice, or another name that differs from it only in case"
             )
-        taken.add(folded)
 
 
 def _looks_like_secret(path: Path, content: bytes) -> bool:
@@ -286,7 +323,7 @@ def _project_too_large(problem: str, sizes: Mapping[str, int]) -> ProjectError:
     return ProjectError(
         f"{problem}; a project may have {_format_size(MAX_BYTES)} after compression "
         f"and {_format_size(MAX_UNPACKED_BYTES)} before. The largest files are {listed}. "
-        "List unneeded files in .fedcoreignore and mount data with workers.data, or build an image"
+        f"{_HOW_TO_SHRINK}"
     )
 
 
