@@ -72,9 +72,13 @@ class _Letter(Model):
         """
         try:
             with path.open("rb") as file:
-                raw = file.read(_MAX_BYTES)
+                raw = file.read(_MAX_BYTES + 1)
         except OSError as error:
             raise ValueError(f"{path}: {error.strerror}") from None
+        if len(raw) > _MAX_BYTES:
+            raise ValueError(
+                f"{path} is not a FedCore {cls.KIND}, which has at most {_MAX_BYTES // 2**20} MiB"
+            )
         damaged = ValueError(f"{path} is damaged or has been edited; ask its sender for a new copy")
         other = ValueError(f"{path} is not a FedCore {cls.KIND}")
         try:

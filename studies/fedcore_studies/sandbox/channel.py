@@ -133,7 +133,7 @@ def _read_head(
     """Return a message's JSON, the header of its arrays, and their layout if there are any."""
     text_bytes = int.from_bytes(_read(read, PREFIX_BYTES), "little")
     if text_bytes > max_json_bytes:
-        raise ValueError("the message is too long")
+        raise ValueError(f"the message is too long; allowed: {max_json_bytes:.0f} bytes")
     text = _read(read, text_bytes)
 
     prefix = _read(read, PREFIX_BYTES)

@@ -77,7 +77,7 @@ class ExpressionParser:
         self.position = 0
         steps = [(token[0] == "(") - (token[0] == ")") for token in self._tokens]
         if max(accumulate(steps, initial=0)) > _MAX_DEPTH:
-            raise ValueError("its parentheses are nested too deeply")
+            raise ValueError(f"its parentheses are nested too deeply; allowed: {_MAX_DEPTH} levels")
 
     def peek(self, ahead: int = 0) -> str:
         """Return the next token without taking it, or an empty string at the end."""

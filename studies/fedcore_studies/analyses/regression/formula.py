@@ -186,7 +186,7 @@ class FormulaParser(ExpressionParser):
         if self.peek():
             self.fail("+ or the end")
         if terms > _MAX_TERMS:
-            raise ValueError("it has too many terms")
+            raise ValueError(f"it has too many terms; allowed: {_MAX_TERMS}")
         return ModelFormula(
             outcome,
             time,
