@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from urllib.error import HTTPError
 from urllib.request import ProxyHandler, build_opener
 
-from fedcore._util.text import count, first_names, natural_order
+from fedcore._util.text import count, first_names, natural_order, printable_lines
 from fedcore.jobs.errors import FAILED, JobError
 from fedcore.protocol.events import Event, Listening
 from fedcore.protocol.progress_response import Progress
@@ -220,7 +220,7 @@ def _read_new_lines(file: Path, offsets: dict[Path, int], *, whole_lines: bool) 
             if whole_lines and not line.endswith(b"\n"):
                 return
             offsets[file] += len(line)
-            yield from line.decode(errors="replace").splitlines()
+            yield from printable_lines(line.decode(errors="replace"))
 
 
 def _is_selected(process: str, selection: LogSelection) -> bool:

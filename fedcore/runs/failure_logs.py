@@ -9,7 +9,7 @@ import re
 from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.files.sync import write_atomically
-from fedcore._util.text import printable
+from fedcore._util.text import printable_lines
 from fedcore.protocol.messages import MAX_LOG_BYTES
 from fedcore.protocol.run_files import FAILURE_LOGS
 
@@ -74,7 +74,7 @@ def _list_files(run_dir: Path) -> dict[WorkerAttempt, Path]:
 
 def _clean(log: bytes) -> str:
     """Return the end of an untrusted log, with its control characters escaped."""
-    lines = log[-MAX_LOG_BYTES:].decode(errors="replace").splitlines()
-    text = "".join(f"{printable(line.expandtabs())}\n" for line in lines)
+    lines = printable_lines(log[-MAX_LOG_BYTES:].decode(errors="replace"))
+    text = "".join(f"{line}\n" for line in lines)
     # Escaping makes it longer.
     return text.encode()[-MAX_LOG_BYTES:].decode(errors="ignore")

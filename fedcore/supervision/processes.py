@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from fedcore._util.process.launcher import Command, Launcher, limit_threads
+from fedcore._util.text import printable_lines
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.runs.summary import End
 from fedcore.supervision.fault_injection import COORDINATOR
@@ -139,7 +140,7 @@ def last_line(log: Path | GuardedPath) -> str:
         with log.open("rb") as file:
             size = file.seek(0, os.SEEK_END)
             file.seek(max(size - _LOG_TAIL_BYTES, 0))
-            lines = file.read().decode(errors="replace").strip().splitlines()
+            lines = printable_lines(file.read().decode(errors="replace").strip())
     except OSError:
         return ""
     return lines[-1].strip() if lines else ""

@@ -17,10 +17,12 @@ from collections import Counter
 from datetime import UTC, datetime
 from typing import Any, Literal
 
+from fedcore._util.text import printable_lines
+
 Level = Literal["debug", "info", "warning", "error"]
 _RANKS = {"debug": 0, "info": 1, "warning": 2, "error": 3}
 
-_NEEDS_NO_QUOTES = re.compile(r"[^\s\"'=\x00-\x1f\x7f]+")
+_NEEDS_NO_QUOTES = re.compile(r"[^ \"'=]+")
 
 
 def log_event(event: str, *, at: Level = "info", **fields: Any) -> None:
@@ -54,7 +56,7 @@ def log_failure(event: str, error: BaseException, **fields: Any) -> None:
         log_event(event, at="error", error=message, traceback=trace, **fields)
     else:
         log_event(event, at="error", error=message, **fields)
-        _write(trace)
+        _write("".join(f"{line}\n" for line in printable_lines(trace)))
 
 
 def _is_enabled(level: Level) -> bool:
@@ -69,9 +71,7 @@ def _uses_json() -> bool:
 def _format_line(event: str, fields: dict[str, Any]) -> str:
     if _uses_json():
         stamp = datetime.now(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-        return json.dumps(
-            {"time": stamp, "event": event, **fields}, default=str, ensure_ascii=False
-        )
+        return _to_json({"time": stamp, "event": event, **fields})
     words = [time.strftime("%H:%M:%S"), event]
     words += [f"{key}={_format_value(value)}" for key, value in fields.items()]
     return " ".join(words)
@@ -83,7 +83,16 @@ def _format_value(value: Any) -> str:
     if isinstance(value, float):
         return f"{value:.6g}"
     text = str(value)
-    return text if _NEEDS_NO_QUOTES.fullmatch(text) else json.dumps(text, ensure_ascii=False)
+    is_plain = text.isprintable() and _NEEDS_NO_QUOTES.fullmatch(text)
+    return text if is_plain else _to_json(text)
+
+
+def _to_json(value: Any) -> str:
+    """Return JSON that is safe to print. `json` itself escapes only ASCII's control characters."""
+    text = json.dumps(value, default=str, ensure_ascii=False)
+    if text.isprintable():
+        return text
+    return "".join(char if char.isprintable() else json.dumps(char)[1:-1] for char in text)
 
 
 def _write(text: str) -> None:

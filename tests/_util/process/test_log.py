@@ -29,6 +29,20 @@ def test_text_quotes_what_would_break_the_line(text, capsys, value):
     assert json.loads(line.split("field=")[1]) == value
 
 
+@pytest.mark.parametrize("log_format", ["text", "json"])
+@pytest.mark.parametrize(
+    "control", ["\x1b", "\x7f", "\x9b", "\u202e", "\U000e0041", "\udc80"], ids=ascii
+)
+def test_no_control_character_reaches_the_log(monkeypatch, capsys, log_format, control):
+    monkeypatch.setenv("FEDCORE_LOG_FORMAT", log_format)
+    log_event("event", field=f"größe{control}")
+    log_failure("task_failed", ValueError(f"größe{control}"))
+    lines = capsys.readouterr().err.split("\n")
+    assert all(line.isprintable() for line in lines)
+    assert json.dumps(control)[1:-1] in lines[0]
+    assert "größe" in lines[0]
+
+
 def test_who_repeats_an_event_cannot_fill_the_disk(text, capsys):
     for _ in range(1000):
         log_repeated("refused", "worker-0", reason="x")
