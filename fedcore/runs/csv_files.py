@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import csv
-import io
 from contextlib import ExitStack, suppress
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.files.csv_text import format_csv, write_csv_rows
 from fedcore._util.files.sync import write_atomically
 from fedcore.protocol.events import (
     Event,
@@ -64,7 +64,7 @@ class TableFiles:
         for table, path in final_paths.items():
             self._paths[table] = path.with_name(f".{path.name}.part")
             self._files[table] = self._paths[table].open("w", encoding="utf-8", newline="")
-            _write_rows(self._files[table], [columns[table]])
+            write_csv_rows(self._files[table], [columns[table]])
         for event in events:
             self._write(self._tables.feed(event))
         for table, path in final_paths.items():
@@ -104,7 +104,7 @@ class TableFiles:
             if len(row.values) > self._widths[row.table]:
                 self._widen(row.table, list(row.values))
             cells = [_cell(value) for value in row.values.values()]
-            _write_rows(self._files[row.table], [cells])
+            write_csv_rows(self._files[row.table], [cells])
 
     def _widen(self, table: str, columns: Sequence[str]) -> None:
         """Replace a file atomically by a copy with further, empty columns."""
@@ -118,8 +118,8 @@ class TableFiles:
             rows = csv.reader(old)
             next(rows)  # the old header
             padded_rows = (row + [""] * (len(columns) - len(row)) for row in rows)
-            _write_rows(new, [columns])
-            _write_rows(new, padded_rows)
+            write_csv_rows(new, [columns])
+            write_csv_rows(new, padded_rows)
         temporary.replace(path)
         # The open file is the one that was just replaced.
         self._files[table].close()
@@ -140,13 +140,7 @@ def rebuild_tables(run_dir: Path) -> None:
     if not clients.by_client:
         (run_dir / CLIENTS).unlink(missing_ok=True)
         return
-    text = io.StringIO()
-    csv.writer(text, lineterminator="\n").writerows(clients.rows())
-    write_atomically(run_dir / CLIENTS, text.getvalue())
-
-
-def _write_rows(file: TextIO, rows: Iterable[Sequence[str]]) -> None:
-    csv.writer(file, lineterminator="\n").writerows(rows)
+    write_atomically(run_dir / CLIENTS, format_csv(clients.rows()))
 
 
 def _cell(value: Any) -> str:

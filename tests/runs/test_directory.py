@@ -73,6 +73,7 @@ def test_no_name_of_a_metric_damages_a_table(tmp_path, log):
         "train_loss",
         "train_f1",
         "=1+1",
+        "a;=1+1",
         'a,"b"',
         "a\nb",
         "x" * 200,
@@ -80,7 +81,7 @@ def test_no_name_of_a_metric_damages_a_table(tmp_path, log):
         *(f"z{number:03}" for number in range(200)),
     ]
     for number, metrics in enumerate(
-        ({}, dict.fromkeys(names[:8], 7.0), dict.fromkeys(names, 7.0), {"~main": 7.0}), 1
+        ({}, dict.fromkeys(names[:9], 7.0), dict.fromkeys(names, 7.0), {"~main": 7.0}), 1
     ):
         trained = {"f1": 8.0, "s": 9.0} if metrics else None
         log.add(number, "round_opened", round=number)
@@ -108,7 +109,9 @@ def test_no_name_of_a_metric_damages_a_table(tmp_path, log):
         "eval_train_loss": "7.0",
         "eval_train_f1": "7.0",
     }
-    assert (wanted | {"eval_=1+1": "7.0", 'a,"b"': "7.0"}).items() <= rounds[1].items()
+    assert (wanted | {"eval_=1+1": "7.0", "a;'=1+1": "7.0", 'a,"b"': "7.0"}).items() <= rounds[
+        1
+    ].items()
     assert (wanted | {"train_s": "0.25", "train_s_": "9.0", "eval_s": "7.0"}).items() <= updates[
         1
     ].items()

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import csv
-import io
 from html import escape
 from statistics import fmean, stdev
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.files.csv_text import format_csv
 from fedcore._util.text import printable
 from fedcore.protocol.reasons import Phase
 from fedcore.reporting.views.final_message import list_run_warnings, read_site_results
@@ -129,11 +128,8 @@ def _cell(row: dict[str, Any], name: str) -> str:
 
 def to_csv(rows: Sequence[dict[str, Any]]) -> str:
     """Return a table with the columns of all rows."""
-    text = io.StringIO()
-    writer = csv.DictWriter(text, _columns(rows), lineterminator="\n")
-    writer.writeheader()
-    writer.writerows(rows)
-    return text.getvalue()
+    columns = _columns(rows)
+    return format_csv([columns, *(map(row.get, columns) for row in rows)])
 
 
 def _columns(rows: Sequence[dict[str, Any]]) -> list[str]:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import csv
-import io
 from typing import Any
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from fedcore._util.files.csv_text import format_csv
 from fedcore_studies.analyses.base.account import RowAccount  # noqa: TC001 - pydantic reads the annotations
 
 RESULT_FILE = "result.json"
@@ -33,9 +32,7 @@ class ResultTable(BaseModel):
 
     def to_csv(self) -> str:
         """Return the head and the rows as CSV."""
-        text = io.StringIO()
-        csv.writer(text, lineterminator="\n").writerows([self.head, *self.rows])
-        return text.getvalue()
+        return format_csv([self.head, *self.rows])
 
 
 class AnalysisResult(BaseModel):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING
 
+from fedcore._util.files.csv_text import as_cell
 from fedcore._util.text import first_names, printable
 from fedcore_studies.analyses.prediction.new_data import find_eligible, read_variables
 from fedcore_studies.analyses.tables.reading import read_cells
@@ -61,10 +62,14 @@ def write_predictions(
         _note_rows("not eligible for the study that made the model", ~is_eligible)
         result = result.with_columns(eligible=is_eligible)
 
+    is_parquet = output is not None and output.suffix.lower() == ".parquet"
+    # The model's author has named its outputs. Kept columns are copied as they are.
+    if not is_parquet:
+        result = result.rename(as_cell)
     result = _identify_rows(result, source, keep)
     if output is None:
         sys.stdout.write(result.write_csv())
-    elif output.suffix.lower() == ".parquet":
+    elif is_parquet:
         result.write_parquet(output)
     else:
         result.write_csv(output)

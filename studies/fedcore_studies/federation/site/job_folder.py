@@ -4,9 +4,7 @@ was sent.
 
 from __future__ import annotations
 
-import csv
 import errno
-import io
 import json
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -15,6 +13,7 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.files.csv_text import format_csv
 from fedcore._util.files.fingerprint import hash_file
 from fedcore.metrics.pooling import ClientMetrics
 from fedcore.protocol.interval_types import ConfidenceInterval
@@ -237,16 +236,14 @@ def write_report(folder: GuardedPath, job: JobRecord, audit_lines: Iterable[dict
 
 def _format_validation(report: UpdateReport) -> str:
     """Return the metrics of an evaluation and their 95% confidence intervals as CSV."""
-    text = io.StringIO()
-    writer = csv.writer(text, lineterminator="\n")
-    writer.writerow(["metric", "value", "ci_low", "ci_high", "interval", "samples"])
+    rows: list[list[object]] = [["metric", "value", "ci_low", "ci_high", "interval", "samples"]]
     for name, interval in (
         ClientMetrics.of_evaluation(report).find_intervals(report.metrics).items()
     ):
         limits = (
             (interval.low, interval.high) if isinstance(interval, ConfidenceInterval) else ("", "")
         )
-        writer.writerow(
+        rows.append(
             [name, report.metrics[name], *limits, name_method(interval), report.eval_samples]
         )
-    return text.getvalue()
+    return format_csv(rows)

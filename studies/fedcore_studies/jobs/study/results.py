@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 import polars as pl
 
+from fedcore._util.files.csv_text import as_cell
 from fedcore.protocol.run_files import MODEL, PRIVATE_SUFFIX, RESULTS
 from fedcore.reporting.html_page import render_template
 from fedcore.reporting.strategy_files import printed_tables
@@ -126,6 +127,8 @@ class StudyFit(StudyResult):
             raise KeyError("a fit with a ridge penalty has no covariance")
         file = self.run_dir / RESULTS / f"covariance{PRIVATE_SUFFIX}"
         table = pd.read_csv(file, index_col=0, na_filter=False, float_precision="round_trip")
+        terms = self.to_pandas("coefficients")["term"]
+        table = table.rename(index={as_cell(term): term for term in terms})
         table.columns = list(table.index)  # pandas would rename a variable that is called "term"
         return _for_r(table)
 
