@@ -19,6 +19,7 @@ from fedcore.metrics.statistic import (
     Statistic,
     add_statistics,
     has_named_classes,
+    read_size,
     reveals_scores,
 )
 from fedcore.protocol.interval_types import NoInterval, Uncertainty
@@ -352,13 +353,17 @@ def find_problem(report: ReportContent) -> str:
         return "a metric is not finite"
 
     try:
-        statistics = [Statistic.from_text(text) for text in report.statistics.values()]
+        return _find_statistics_problem(report.statistics.values())
     except ValueError:
         return "a statistic is malformed"
-    all_entries = sum(statistic.size for statistic in statistics)
-    detection_entries = sum(
-        statistic.size for statistic in statistics if statistic.kind in DETECTION_BINS
-    )
+
+
+def _find_statistics_problem(texts: Collection[str]) -> str:
+    """Return why statistics cannot be accepted, or "". Raise ValueError if one is malformed."""
+    # Parsed entries take twenty times the memory of their text, so count them first.
+    sizes = [read_size(text) for text in texts]
+    all_entries = sum(size for _, size in sizes)
+    detection_entries = sum(size for kind, size in sizes if kind in DETECTION_BINS)
     if detection_entries > MAX_DETECTION_ENTRIES:
         return (
             f"the mean average precisions have more than {MAX_DETECTION_ENTRIES} entries; report "
@@ -369,6 +374,6 @@ def find_problem(report: ReportContent) -> str:
             f"the statistics have more than {MAX_ENTRIES} entries; report fewer histograms of "
             "scores"
         )
-    if not all(statistic.is_valid for statistic in statistics):
+    if not all(Statistic.from_text(text).is_valid for text in texts):
         return "a statistic is out of range"
     return ""

@@ -14,6 +14,7 @@ from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.interval_formulas import MIN_PER_CLASS
 from fedcore.metrics.registry import FIXED_POINT_ONE, FRACTION_BITS, KINDS, StatisticKind, add_up
 from fedcore.protocol.interval_types import NoInterval
+from fedcore.protocol.messages import MAX_SUM_NAME_CHARS
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable, Mapping
@@ -313,6 +314,8 @@ class Statistic:
         """
         shape, _, pairs = text.rpartition("/")
         kind, classes, names = _parse_shape(shape)
+        if pairs.count(",") >= KINDS[kind].size(classes) + TRAILING_ENTRIES:
+            raise ValueError("more entries than its shape has")
         entries = {}
         if pairs:
             for pair in pairs.split(","):
@@ -335,9 +338,19 @@ def _unescape(name: str) -> str:
     return name.replace("%3B", ";").replace("%2F", "/").replace("%25", "%")
 
 
+def read_size(text: str) -> tuple[str, int]:
+    """Return the kind of a statistic in a message, and its size, without parsing its entries.
+
+    Raise ValueError if its shape is malformed.
+    """
+    kind, classes, _ = _parse_shape(text[: max(text.rfind("/"), 0)])
+    return kind, KINDS[kind].size(classes)
+
+
 def _parse_shape(shape: str) -> tuple[str, int, tuple[str, ...]]:
     """Return the kind, the number of classes and their names in a text such as ``f1/2``."""
-    match = _SHAPE.fullmatch(shape)
+    # Under masks, the shape is a part of a name.
+    match = _SHAPE.fullmatch(shape) if len(shape) <= MAX_SUM_NAME_CHARS else None
     if match is None or match["kind"] not in KINDS:
         raise ValueError("unknown kind of statistic")
     kind = KINDS[match["kind"]]
