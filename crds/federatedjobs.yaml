@@ -1444,6 +1444,10 @@ spec:
                 description: PersistentVolumeClaim with the run directory, or empty if the job has none. It is set when the job starts.
                 type: string
                 maxLength: 253
+              checkpointVolume:
+                description: PersistentVolume of that claim. It is set once a coordinator has run on it, and from then on the job runs on no other claim.
+                type: string
+                maxLength: 253
               checkpointUrl:
                 description: Location of the run in object storage, from the job or its profile. It is set when the job starts, unless the job has none.
                 type: string

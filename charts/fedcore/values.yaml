@@ -9,7 +9,7 @@ crds:
   install: true                    # false: apply crds/ yourself. The CRDs and all jobs stay when the release is uninstalled
 rbac:
   create: true
-  aggregate: true                  # create the ClusterRoles NAMESPACE-RELEASE-view, -edit and -submit; the first two extend the built-in ones
+  aggregate: true                  # create the ClusterRoles NAMESPACE-RELEASE-view, -edit and -submit; the first two extend the built-in ones. They stay like the CRDs
   kueue: auto                      # a ClusterRole to read flavors and priority classes (docs/guides/queues.md). auto: unless namespaces is set; always; never
 serviceAccount: {create: true, name: "", annotations: {}}
 
@@ -98,6 +98,9 @@ jobs:
       secret: ""                   # Secret with its username, password and private ca.crt (each optional), in the jobs' namespaces. Whoever submits a job there can read it
       egress: []                   # egress rules that lead to it, for the pods of projects with requirements
   admissionPolicy: true            # allow the operator to create only job pods that meet the restricted pod security level, and no jobs but those of `helm test`
+  # Give the volume of each model the reclaim policy Retain, so that it outlives its claim and its namespace (docs/guides/storage.md).
+  # This needs a ClusterRole, which an admission policy limits. auto: unless namespaces is set; always; never: the StorageClass decides.
+  retainVolumes: auto
   logFormat: text                  # of coordinators, strategies and workers: text or json
   disruptionBudget: true           # create a PodDisruptionBudget for the workers of each job
   gangScheduler: ""                # scheduler with the Coscheduling plugin, which starts a job only if its quorum fits (docs/guides/queues.md)

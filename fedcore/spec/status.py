@@ -670,6 +670,9 @@ class Status(StatusModel):
     checkpoint_claim: ObjectName | None = None
     """PersistentVolumeClaim with the run directory, or empty if the job has none. It is set when
     the job starts."""
+    checkpoint_volume: ObjectName | None = None
+    """PersistentVolume of that claim. It is set once a coordinator has run on it, and from then on
+    the job runs on no other claim."""
     checkpoint_url: Annotated[str, Field(max_length=400)] | None = None
     """Location of the run in object storage, from the job or its profile. It is set when the job
     starts, unless the job has none."""

@@ -263,3 +263,61 @@ def test_the_operator_may_create_no_jobs_but_those_of_helm_test(release, apiserv
 def test_others_are_not_bound(release):
     _, pod = release.pods({"hostNetwork": True})
     assert release.refusal(pod, "--as=somebody", "--as-group=system:masters") == ""
+
+
+RETAIN = {"persistentVolumeReclaimPolicy": "Retain"}
+
+
+def refusal_of_patch(release, claim, patch):
+    """Return why the operator may not patch the volume of a claim; empty if it may."""
+    spec = {
+        "capacity": {"storage": "1Gi"},
+        "accessModes": ["ReadWriteOnce"],
+        "csi": {"driver": "example.org", "volumeHandle": claim},
+        "claimRef": {"namespace": release.jobs, "name": claim},
+        "persistentVolumeReclaimPolicy": "Delete",
+    }
+    metadata = {"name": claim, "annotations": {"example.org/made-by": "driver"}}
+    kubernetes = release.kubernetes
+    kubernetes.apply(
+        {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": metadata, "spec": spec}
+    )
+    options = (
+        "--type=merge",
+        "--dry-run=server",
+        f"--as=system:serviceaccount:{release.own}:bound",
+    )
+    try:
+        kubernetes.kubectl("patch", "pv", claim, f"--patch={json.dumps(patch)}", *options)
+    except ClusterError as error:
+        return str(error)
+    return ""
+
+
+def test_the_operator_may_retain_only_the_volume_of_a_checkpoint_claim(release):
+    ours = {"labels": {"fedcore.dev/job": "a"}, "annotations": {"fedcore.dev/reader": "{}"}}
+    patch = {"metadata": ours, "spec": RETAIN}
+    assert refusal_of_patch(release, "a-checkpoint", patch) == ""
+    assert "only change the volumes of" in refusal_of_patch(release, "database", patch)
+
+
+@pytest.mark.parametrize(
+    ("metadata", "spec"),
+    [
+        pytest.param({"labels": {"fedcore.dev/job": "a"}}, {}, id="without retaining it"),
+        pytest.param({}, RETAIN | {"claimRef": {"name": "b-checkpoint"}}, id="another claim"),
+        pytest.param({}, RETAIN | {"claimRef": None}, id="no claim"),
+        pytest.param({}, RETAIN | {"mountOptions": ["ro"]}, id="a further field"),
+        pytest.param({"labels": {"team": "a"}}, RETAIN, id="a label of others"),
+        pytest.param({"annotations": {"example.org/made-by": None}}, RETAIN, id="an annotation"),
+        pytest.param({"finalizers": ["example.org/hold"]}, RETAIN, id="a finalizer"),
+        pytest.param(
+            {"ownerReferences": [{"apiVersion": "v1", "kind": "Node", "name": "a", "uid": "a"}]},
+            RETAIN,
+            id="an owner",
+        ),
+    ],
+)
+def test_the_operator_may_change_nothing_else_of_a_volume(release, metadata, spec):
+    patch = {"metadata": metadata, "spec": spec}
+    assert "may only retain a volume" in refusal_of_patch(release, "a-checkpoint", patch)

@@ -13,7 +13,11 @@ from fedcore.version import RELEASE
 from fedcore_operator.api import names
 from fedcore_operator.api.profiles import Profile, RoleProfile
 from fedcore_operator.api.settings import OperatorSettings
-from fedcore_operator.clients.permissions import JOB_PERMISSIONS, OPERATOR_PERMISSIONS
+from fedcore_operator.clients.permissions import (
+    JOB_PERMISSIONS,
+    OPERATOR_PERMISSIONS,
+    VOLUME_PERMISSION,
+)
 from tests.docs.pages import pages
 
 pytestmark = pytest.mark.apiserver
@@ -88,6 +92,26 @@ def test_namespaced_mode_has_the_same_rights_in_each_namespace_and_none_elsewher
 def test_the_right_to_read_flavors_can_be_chosen(render, values, is_granted):
     bindings = render(f"--set={values}").of("ClusterRoleBinding")
     assert ("own-r-kueue" in [one["roleRef"]["name"] for one in bindings]) == is_granted
+
+
+@pytest.mark.parametrize(
+    ("values", "retains"),
+    [
+        ("jobs.retainVolumes=auto", True),
+        ("jobs.admissionPolicy=false", True),
+        ("jobs.retainVolumes=never", False),
+        ("namespaces={a}", False),
+        ("namespaces={a},jobs.retainVolumes=always", True),
+    ],
+)
+def test_the_right_to_retain_volumes_comes_only_with_its_policy(render, values, retains):
+    objects = render(f"--set={values}")
+    assert settings_of(objects).retain_volumes == retains
+    kinds = {one["kind"] for one in objects if one["metadata"]["name"] == "own-r-volumes"}
+    assert ("ClusterRoleBinding" in kinds) == retains
+    assert ("ValidatingAdmissionPolicyBinding" in kinds) == retains
+    if retains:
+        assert rights(objects.one("ClusterRole", "own-r-volumes")) == listed([VOLUME_PERMISSION])
 
 
 def test_no_rule_has_a_wildcard(render):

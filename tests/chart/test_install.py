@@ -45,17 +45,19 @@ def columns(kubernetes):
     return len(kubernetes.get(CRD)["spec"]["versions"][0]["additionalPrinterColumns"])
 
 
-def test_a_release_leaves_only_the_crd_and_finds_it_again(fresh):
+def test_a_release_leaves_only_the_crds_and_the_teams_roles_and_finds_them_again(fresh):
     install(fresh, "fedcore")
     fresh.helm("uninstall", "fedcore", "--namespace=system")
     left = fresh.get(KINDS, "--all-namespaces", "--selector=app.kubernetes.io/name=fedcore")[
         "items"
     ]
     names = [(one["kind"], one["metadata"]["name"]) for one in left]
-    assert names == [
+    roles = [("ClusterRole", f"system-fedcore-{role}") for role in ("edit", "submit", "view")]
+    crds = [
         ("CustomResourceDefinition", f"{plural}.fedcore.dev")
         for plural in ("federatedjobs", "federatedsites", "federatedstudies")
     ]
+    assert names == roles + crds
     install(fresh, "fedcore")
 
     # Under another name or elsewhere it has to be said that the CRD changes hands.

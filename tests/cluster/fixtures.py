@@ -186,7 +186,7 @@ def without_release(cluster: Kubernetes) -> Iterator[LocalCluster]:
 
 
 def uninstall_all(cluster: Kubernetes) -> None:
-    """Remove all jobs, releases and CRDs of FedCore."""
+    """Remove all jobs, releases, CRDs and roles of FedCore."""
     if "federatedjobs" in cluster.kubectl("get", "crd", "--output=name"):
         cluster.kubectl("delete", "federatedjobs", "--all", "--all-namespaces", "--wait=false")
     for release in _releases(cluster):
@@ -205,6 +205,7 @@ def uninstall_all(cluster: Kubernetes) -> None:
         "federatedstudies.fedcore.dev",
         "--ignore-not-found",
     )
+    cluster.kubectl("delete", "clusterroles", "--selector=app.kubernetes.io/name=fedcore")
 
 
 def _releases(cluster: Kubernetes) -> list[dict[str, str]]:

@@ -279,10 +279,7 @@ def test_a_link_or_a_missing_claim_is_named_as_the_cause(team):
 
     earlier.delete_pod("coordinator-1")
     earlier.kubectl("delete", "pvc", claim)
-    late = team.submit("late", "job:earlier", profile="stored")
-    late.wait("the cause", lambda status: status.reason == "NoStartModel")
-    assert f'"{claim}" not found' in late.status().message
-    assert claim in team.fedjob("why", "late")
+    assert f"the claim {claim} no longer exists" in team.refusal("job:earlier", profile="stored")
 
 
 def test_epsilon_adds_up_over_jobs_in_a_bucket(site):

@@ -15,6 +15,7 @@ from datetime import UTC, datetime, timedelta
 
 from fedcore.spec import API_VERSION, KIND, Status
 from fedcore.spec.federated_site import SiteSpec
+from fedcore.spec.retained_claim import parse_claim
 from fedcore.spec.times import format_time
 from fedcore_operator.api import names
 from fedcore_operator.api.conditions import is_finished, is_queued, is_true
@@ -108,6 +109,17 @@ class Cluster:
     def status(self):
         return Status.model_validate(self.job.get("status") or {})
 
+    @property
+    def claim(self):
+        """The claim that the status names."""
+        return self.get_claim(self.status.checkpoint_claim)
+
+    def get_claim(self, name):
+        """Return a checkpoint claim; None if it does not exist. A user's own always does."""
+        if not name.endswith("-checkpoint"):
+            return {"metadata": {"name": name}, "spec": {"volumeName": "own-volume"}}
+        return self.objects.get(("PersistentVolumeClaim", name))
+
     def edit(self, change):
         """Change the spec as a user does."""
         change(self.job["spec"])
@@ -144,8 +156,11 @@ class Cluster:
                 if before.delivery is None
                 else {"delivery": after.delivery, "coordinator": after.coordinator}
             )
-            assert after == before.model_copy(update=delivery), (
-                "only a change of its spec and deliveries are noted after the end"
+            claim = {"checkpoint_volume": before.checkpoint_volume or after.checkpoint_volume}
+            if "ClaimLost" in {problem.reason for problem in (*before.problems, *after.problems)}:
+                claim |= {"problems": after.problems, "resumption": after.resumption}
+            assert after == before.model_copy(update=delivery | claim), (
+                "only a change of its spec or its claim, and deliveries, are noted after the end"
             )
 
     def create_pod(self, manifest):
@@ -446,6 +461,9 @@ class Operator:
         if not isinstance(job, Job):
             return job
         job = with_profile(job, self.cluster.settings.profiles)
+        if job.status.checkpoint_claim:
+            claim = self.cluster.get_claim(job.status.checkpoint_claim)
+            job = with_fields(job, claim=parse_claim(claim))
         if job.spec.workers.sites:
             # A key in a test's job stands for a FederatedSite with that key.
             registered = {
@@ -547,7 +565,11 @@ class Operator:
         claim = action.claim
         if claim is not None and (claim["kind"], claim["metadata"]["name"]) not in cluster.objects:
             cluster.assert_active()
-            self._write(claim)
+            assert action.index is not None or cluster.status.progress is None, (
+                "a job with progress gets no new claim"
+            )
+            volume = {"volumeName": f"volume-of-{claim['metadata']['name']}"}
+            self._write({**claim, "spec": claim["spec"] | volume})
             yield
         name = action.manifest["metadata"]["name"]
         status = cluster.create_pod(action.manifest)

@@ -95,7 +95,7 @@ Argument: a list of the path of the role's values, the name of its container, an
 - {apiGroups: [fedcore.dev], resources: [federatedsites], verbs: [list, watch]}
 - {apiGroups: [""], resources: [pods], verbs: [get, list, watch, create, patch, delete]}
 - {apiGroups: [""], resources: [services], verbs: [get, list, watch, create, update, delete]}
-- {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, create]}
+- {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch, create]}
 - {apiGroups: [""], resources: [secrets], verbs: [create]}
 - {apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [get, list, watch, create, update, delete]}
 - {apiGroups: [scheduling.x-k8s.io], resources: [podgroups], verbs: [get, list, create, update, delete]}
@@ -109,6 +109,12 @@ Argument: a list of the path of the role's values, the name of its container, an
 {{- define "fedcore.renders" -}}
 {{- $has := (index . 0).Capabilities.APIVersions.Has (printf "monitoring.coreos.com/v1/%s" (index . 2)) -}}
 {{- if or (eq (index . 1) "always") (and (eq (index . 1) "auto") $has) }}true{{ end -}}
+{{- end }}
+
+{{- /* Whether the operator lets the volumes of models outlive their claims: "true" or empty. */ -}}
+{{- define "fedcore.retainsVolumes" -}}
+{{- $choice := .Values.jobs.retainVolumes | default "auto" -}}
+{{- if or (eq $choice "always") (and (eq $choice "auto") (not .Values.namespaces)) }}true{{ end -}}
 {{- end }}
 
 {{- define "fedcore.monitoringLabels" -}}
@@ -213,6 +219,7 @@ env:
   - {name: FEDCORE_NETWORK_POLICY, value: {{ .Values.jobs.networkPolicy.enabled | quote }}}
   - {name: FEDCORE_DNS, value: {{ .Values.dns | toJson | quote }}}
   - {name: FEDCORE_DISRUPTION_BUDGET, value: {{ .Values.jobs.disruptionBudget | quote }}}
+  - {name: FEDCORE_RETAIN_VOLUMES, value: {{ include "fedcore.retainsVolumes" . | default "false" | quote }}}
   - {name: FEDCORE_GANG_SCHEDULER, value: {{ .Values.jobs.gangScheduler | quote }}}
   - {name: FEDCORE_METRICS_MONITORED, value: {{ include "fedcore.renders" (list . .Values.monitoring.monitors "PodMonitor") | default "false" | quote }}}
   - {name: FEDCORE_MONITORING_FROM, value: {{ .Values.monitoring.from | default list | toJson | quote }}}

@@ -81,10 +81,12 @@ subjects: {{ toJson $subjects }}
 {{- end }}
 {{- if .Values.rbac.aggregate }}
 ---
+# The teams' roles stay when the release is uninstalled, like the CRDs: their jobs run on, and they must still be able to read and delete them.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: {{ .Release.Namespace }}-{{ $name }}-view
+  annotations: {helm.sh/resource-policy: keep}
   labels:
     {{- include "fedcore.labels" . | nindent 4 }}
     rbac.authorization.k8s.io/aggregate-to-view: "true"
@@ -96,6 +98,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: {{ .Release.Namespace }}-{{ $name }}-edit
+  annotations: {helm.sh/resource-policy: keep}
   labels:
     {{- include "fedcore.labels" . | nindent 4 }}
     rbac.authorization.k8s.io/aggregate-to-edit: "true"
@@ -108,6 +111,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
   name: {{ .Release.Namespace }}-{{ $name }}-submit
+  annotations: {helm.sh/resource-policy: keep}
   labels: {{- include "fedcore.labels" . | nindent 4 }}
 rules:
   - {apiGroups: [""], resources: [configmaps], verbs: [create]}

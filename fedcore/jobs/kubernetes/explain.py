@@ -121,6 +121,12 @@ def _headline(snapshot: Snapshot, now: datetime, command: CommandMaker) -> Remar
         ended = status.completion_time or end.last_transition_time
         if end.type == "Failed":
             head = f"{job} failed {_ago(ended, now)} {reached}"
+            # Without a coordinator's result, it is the operator that has missed the checkpoints.
+            is_by_operator = bool(snapshot.claim) and status.result is None
+            if end.reason == EndReason.CHECKPOINT_FAILED and is_by_operator:
+                return Remark(
+                    f"{head}: its coordinator could not start without its claim ({end.reason})"
+                )
             return _describe_end(head, end.reason, end.message, command)
         sentence = f"{job} completed {_ago(ended, now)}: {end.message}"
         # A continuation resets the start time.
@@ -274,7 +280,7 @@ def _results(snapshot: Snapshot, now: datetime, command: CommandMaker) -> Iterat
     copy = AdvisedCommand.REPORT.advice(command)
     if snapshot.url:
         yield f"Its model is in {snapshot.url}; {copy}"
-    elif snapshot.claim:
+    elif snapshot.claim and not _has_lost_claim(snapshot.status):
         yield f"Its model is on the claim {snapshot.claim}; {copy}"
 
     delivery = snapshot.status.delivery
@@ -342,7 +348,10 @@ def _continuation(snapshot: Snapshot, command: CommandMaker) -> Iterator[Remark]
     if resumption is None or not (is_at_rest or needs_stop):
         return
 
-    if resumption.reason != "Possible":
+    # The problem has the details and the remedy.
+    if _has_lost_claim(status):
+        yield Remark("It cannot be resumed without that claim")
+    elif resumption.reason != "Possible":
         yield describe_resumption(resumption, snapshot.rounds, command)
     else:
         steps = [AdvisedCommand.STOP.advice(command)] if needs_stop else []
@@ -357,6 +366,10 @@ def _continuation(snapshot: Snapshot, command: CommandMaker) -> Iterator[Remark]
         else:
             steps.append(AdvisedCommand.RESUME.advice(command))
         yield Remark("It can be resumed from its latest checkpoint", tuple(steps))
+
+
+def _has_lost_claim(status: Status) -> bool:
+    return any(problem.reason == "ClaimLost" for problem in status.problems)
 
 
 def _ago(time: datetime, now: datetime) -> str:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from fedcore.reporting.views.durations import span
 from fedcore.shipping.launcher import IMAGE_REASONS
+from fedcore.spec.retained_claim import RESTORE_CLAIM
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -266,6 +267,11 @@ JOB_PROBLEMS = {
         "one node may be broken",
         "if the logs blame the machine, have that node cordoned; new pods already avoid it while "
         "another one fits them",
+    ),
+    "ClaimLost": Explanation(
+        "no new pod can reach its checkpoints and its model",
+        RESTORE_CLAIM,
+        "to start over, delete the job and apply it again",
     ),
     "RestartedFromRoundOne": Explanation(
         "the coordinator started again at round 1, because it has no volume",

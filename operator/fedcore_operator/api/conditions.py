@@ -53,6 +53,7 @@ class Reason(StrEnum):
     NO_GANG_SCHEDULER = "NoGangScheduler"
     NO_KUEUE = "NoKueue"
     CANNOT_CONTINUE = "CannotContinue"
+    CLAIM_LOST = "ClaimLost"
     SUSPENDED = "Suspended"
     RESUMED = "Resumed"
     QUEUED = "Queued"

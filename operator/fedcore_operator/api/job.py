@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
 
+    from fedcore.spec.retained_claim import ClaimState
     from fedcore.spec.status import StartedFrom
 
 
@@ -71,6 +72,8 @@ class Job(StoredJob):
     """The model that ``task.initialWeights`` means, if that names a URL or an earlier job."""
     start_problem: str = ""
     """Why it means none."""
+    claim: ClaimState | None = None
+    """The claim that ``status.checkpointClaim`` names, as just read. None if it names none."""
 
 
 @dataclass(frozen=True, slots=True)

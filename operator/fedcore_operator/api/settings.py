@@ -135,6 +135,9 @@ class OperatorSettings(_Settings):
     """JSON list of network policy peers that may scrape coordinators."""
     disruption_budget: bool = True
     """Create a PodDisruptionBudget for the workers of each job."""
+    retain_volumes: bool = False
+    """Give the volume of each checkpoint claim that outlives its job the reclaim policy Retain, so
+    that it outlives the claim and its namespace too. This needs a ClusterRole."""
     gang_scheduler: str = ""
     """Name of a scheduler with the Coscheduling plugin, which admits a job only if its quorum fits.
     Empty: pods are scheduled singly."""

@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from fedcore.spec.model_source import is_path, parse_job_model
+from fedcore.spec.retained_claim import RESTORE_CLAIM, describe_loss
 from fedcore.spec.status import SourceVolume, StartedFrom
 from fedcore_operator.api.conditions import ConditionType, is_true
 from fedcore_operator.api.names import run_name
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from fedcore.spec.model_source import JobModel
+    from fedcore.spec.retained_claim import ClaimState
     from fedcore_operator.api.job import Job, StoredJob
 
 
@@ -51,6 +53,19 @@ def with_start_model(job: Job, others: Iterable[StoredJob]) -> Job:
         )
         return replace(job, start_problem=problem)
     return replace(job, started_from=started_from)
+
+
+def with_source_claim(job: Job, earlier: StoredJob, claim: ClaimState | None) -> Job:
+    """Return the job with a ``start_problem`` if the claim of the job it starts from is lost."""
+    loss = describe_loss(earlier.status, claim)
+    if not loss:
+        return job
+    # A pattern does not fall back on an older job, which would drop training unnoticed.
+    problem = (
+        f"the model of job {earlier.name} cannot be read, because {loss}; {RESTORE_CLAIM}, or "
+        "name another job"
+    )
+    return replace(job, started_from=None, start_problem=problem)
 
 
 def _find_job(wanted: JobModel, job: Job, others: Iterable[StoredJob]) -> StoredJob:

@@ -68,6 +68,7 @@ RESOURCES = {
     "Service": ("/api/v1", "services"),
     "Secret": ("/api/v1", "secrets"),
     "PersistentVolumeClaim": ("/api/v1", "persistentvolumeclaims"),
+    "PersistentVolume": ("/api/v1", "persistentvolumes"),
     "PodDisruptionBudget": ("/apis/policy/v1", "poddisruptionbudgets"),
     "PodGroup": ("/apis/scheduling.x-k8s.io/v1alpha1", "podgroups"),
     "Workload": (f"/apis/{KUEUE_API_VERSION}", "workloads"),
@@ -281,6 +282,12 @@ class KubernetesApi:
         return await self._request(
             "patch", _path("Pod", namespace, pod), query, body=body, content_type=_MERGE_PATCH
         )
+
+    async def patch_volume(self, name: str, patch: Manifest) -> ApiResponse:
+        """Change fields of a PersistentVolume."""
+        path = _path("PersistentVolume", None, name)
+        query = {"fieldManager": FIELD_MANAGER}
+        return await self._request("patch", path, query, body=patch, content_type=_MERGE_PATCH)
 
     async def is_allowed(self, attributes: Mapping[str, str]) -> bool:
         """Ask whether the operator has a permission."""

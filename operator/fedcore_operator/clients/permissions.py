@@ -45,7 +45,7 @@ JOB_PERMISSIONS = (
     Permission("fedcore.dev", "federatedsites", ("list", "watch")),
     Permission("", "pods", ("get", "list", "watch", "create", "patch", "delete")),
     Permission("", "services", _MANAGE),
-    Permission("", "persistentvolumeclaims", ("get", "create")),
+    Permission("", "persistentvolumeclaims", ("get", "list", "watch", "create")),
     # Nothing else: even the response to an empty patch or to a deletion can contain a whole Secret.
     Permission("", "secrets", ("create",)),
     Permission("policy", "poddisruptionbudgets", _MANAGE),
@@ -64,6 +64,9 @@ OPERATOR_PERMISSIONS = (
     Permission("coordination.k8s.io", "leases", ("get", "update"), (LEASE,)),
 )
 """In the operator's own namespace."""
+
+VOLUME_PERMISSION = Permission("", "persistentvolumes", ("get", "patch"))
+"""With ``retain_volumes``. The chart's admission policy limits what the patch may change."""
 
 
 async def missing_requirements(kube: KubernetesApi, settings: OperatorSettings) -> list[str]:
@@ -90,6 +93,8 @@ async def missing_requirements(kube: KubernetesApi, settings: OperatorSettings) 
             missing += await _missing_verbs(kube, permission, namespace)
     for permission in OPERATOR_PERMISSIONS:
         missing += await _missing_verbs(kube, permission, settings.operator_namespace)
+    if settings.retain_volumes:
+        missing += await _missing_verbs(kube, VOLUME_PERMISSION, None)
     return missing
 
 

@@ -6,7 +6,7 @@ Every action is idempotent, and a reconcile can be interrupted between any two o
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from fedcore.spec import Status
+    from fedcore.spec.retained_claim import ClaimState
     from fedcore_operator.api.job import Job
     from fedcore_operator.api.settings import OperatorSettings
     from fedcore_operator.controller.children import Children, DesiredPod
@@ -103,7 +104,32 @@ class CreateSecret:
     pod: JobPod
 
 
-Action: TypeAlias = Apply | UpdateStatus | Delete | UpdateJobInput | CreatePod | CreateSecret
+@dataclass(frozen=True, slots=True)
+class RetainVolume:
+    """Let the volume of a checkpoint claim outlive that claim, unless that was done before."""
+
+    claim: ClaimState
+
+
+Action: TypeAlias = (
+    Apply | UpdateStatus | Delete | UpdateJobInput | CreatePod | CreateSecret | RetainVolume
+)
+
+
+def plan_retention(
+    status: Status, job: Job, observed: Observation, settings: OperatorSettings
+) -> tuple[RetainVolume, ...]:
+    """Return the action that keeps the model if its claim or its namespace is deleted."""
+    claim = job.claim
+    if not settings.retain_volumes or claim is None:
+        return ()
+    # A user's own claim is not ours to change, and `whenDeleted: Delete` is there to free storage.
+    if claim.outlives != job.uid:
+        return ()
+    is_used = claim.volume == status.checkpoint_volume
+    if not is_used or claim.volume == observed.checked_volume:
+        return ()
+    return (RetainVolume(claim),)
 
 
 def plan_actions(
@@ -307,12 +333,11 @@ def _create_pod(
     else:
         manifest = coordinator_pod(job, settings, images, pod.attempt, input_json)
         manifest = add_admission(manifest, status, None)
-        claim = checkpoint_claim(job, settings, manifest)
+        claim = checkpoint_claim(replace(job, status=status), settings, manifest)
     is_replacement = pod.index is None or pod.attempt > status.attempt_base
     manifest = avoid_bad_nodes(manifest, status, is_replacement=is_replacement)
     if is_finished(status):
         manifest = delivery_pod(manifest)
-        claim = None  # a new volume would have no model to deliver
     return CreatePod(pod.index, pod.attempt, manifest, claim, job.spec.security.tls)
 
 

@@ -33,7 +33,7 @@ from fedcore_operator.api.conditions import (
 )
 from fedcore_operator.api.job import RejectedJob
 from fedcore_operator.api.profiles import profile_name
-from fedcore_operator.controller.continuation import START_OVER, asks_to_continue, obstacle
+from fedcore_operator.controller.continuation import asks_to_continue, claim_obstacle, obstacle
 from fedcore_operator.controller.job_policy import forbidden_fields
 from fedcore_operator.controller.kueue.refusals import queue_problems
 from fedcore_operator.controller.observation import DryRunResult
@@ -111,6 +111,9 @@ def _refusal(job: Job, settings: OperatorSettings) -> DryRunResult | None:
     """Return why a valid spec is refused without asking the API server; None if it is not."""
     if is_finished(job.status) and obstacle(job):
         return DryRunResult(Reason.CANNOT_CONTINUE, obstacle(job))
+    is_resumed = is_true(job.status, ConditionType.SUSPENDED) and not job.spec.suspend
+    if is_resumed and claim_obstacle(job):
+        return DryRunResult(Reason.CANNOT_CONTINUE, claim_obstacle(job))
     if problem := describe_start_problem(job):
         return DryRunResult(Reason.NO_START_MODEL, problem)
     return _forbidden_change(job) or pod_refusal(job, settings) or _queue_refusal(job, settings)
@@ -234,16 +237,6 @@ def storage_problem(job: Job, created: Mapping[str, Any]) -> DryRunResult | None
     """
     if UID_LABEL not in (created["metadata"].get("labels") or {}):
         return None
-
-    # The dry run could only create the claim because it does not exist.
-    status = job.status
-    has_checkpoints = status.progress is not None or status.result is not None
-    if is_finished(status) and has_checkpoints:
-        return DryRunResult(
-            Reason.CANNOT_CONTINUE,
-            f"the claim {created['metadata']['name']} with its checkpoints no longer exists; "
-            f"{START_OVER}",
-        )
 
     # A template without a class may be meant for a volume that an administrator has created.
     has_template = job.spec.coordinator.checkpoint.volume_claim_template is not None

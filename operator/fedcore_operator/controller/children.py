@@ -13,7 +13,8 @@ ended       yes                  no               a coordinator, while it delive
 
 The Service and the network policies stay, because pods may run on for a while. Claims and Secrets
 are not listed: a claim is created with the first pod that mounts it and holds data, so the operator
-never deletes one, and a Secret belongs to its pod and is deleted with it.
+never deletes one, and a Secret belongs to its pod and is deleted with it. A checkpoint claim that
+has been used is not created again (`fedcore_operator.controller.lost_claim`).
 `fedcore_operator.controller.kueue.quota` has the rules for Workloads, and
 `fedcore_operator.controller.start_model` those for the pod that reads an earlier job's volume.
 

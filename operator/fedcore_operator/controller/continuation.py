@@ -10,11 +10,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore.protocol.reasons import PREFIX_IN_USE, EndReason
+from fedcore.spec.retained_claim import RESTORE_CLAIM, describe_loss
 from fedcore.spec.status import Resumption
 from fedcore_operator.api.conditions import (
     ConditionType,
-    Reason,
-    condition,
     end_reason,
     is_finished,
     is_true,
@@ -26,7 +25,7 @@ if TYPE_CHECKING:
     from fedcore.spec import Status
     from fedcore_operator.api.job import StoredJob
 
-START_OVER = "to start over, delete the job and apply it again"
+_START_OVER = "to start over, delete the job and apply it again"
 _NEEDS_MORE_ROUNDS = "it has completed its rounds; increase spec.rounds to train further"
 
 _LONG_ROUND_SECONDS = 300
@@ -76,13 +75,12 @@ def obstacle(job: Job) -> str:
 def resumption(job: Job) -> Resumption:
     """Return whether and how a job can be continued once it is suspended or has ended.
 
-    The status shows the answer. It is Impossible by the rules that refuse a continuation:
-    `obstacle`, and the dry run that looks for the claim with the checkpoints.
+    The status shows the answer. It is Impossible by the rules that refuse a continuation.
     """
     # A job that has not started has nothing to lose.
     if job.status.start_time is None:
         return Resumption(reason="Possible")
-    lasting_obstacle = _lasting_obstacle(job) or _storage_obstacle(job)
+    lasting_obstacle = _lasting_obstacle(job)
     if lasting_obstacle:
         return Resumption(reason="Impossible", message=lasting_obstacle)
     if would_lose_client_state(job):
@@ -105,13 +103,10 @@ def _reported(status: Status) -> Resumption:
     return Resumption(reason="Possible")
 
 
-def _storage_obstacle(job: Job) -> str:
-    """Return why the dry run of a continuation has found no checkpoints; empty if it has not."""
-    accepted = condition(job.status, ConditionType.ACCEPTED)
-    if accepted is None or accepted.reason != Reason.CANNOT_CONTINUE:
-        return ""
-    # A request without further rounds is refused with the same reason, but can be corrected.
-    return "" if accepted.message == _NEEDS_MORE_ROUNDS else accepted.message
+def claim_obstacle(job: Job) -> str:
+    """Return what has become of the claim with the checkpoints, and what to do; empty if fine."""
+    loss = describe_loss(job.status, job.claim)
+    return f"{loss}; {RESTORE_CLAIM}; {_START_OVER}" if loss else ""
 
 
 def _lasting_obstacle(job: Job) -> str:
@@ -119,8 +114,10 @@ def _lasting_obstacle(job: Job) -> str:
     if not keeps_checkpoints(job):
         return (
             "it has no checkpoint volume, so its checkpoints do not outlive its coordinator's pod; "
-            f"{START_OVER}"
+            f"{_START_OVER}"
         )
+    if lost_claim := claim_obstacle(job):
+        return lost_claim
     # The location in the bucket is immutable, so the next coordinator would refuse it too.
     last_exit = job.status.coordinator.last_exit
     if last_exit is not None and last_exit.reason == PREFIX_IN_USE:

@@ -12,6 +12,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from fedcore.protocol.reasons import SUCCESSES, EndReason
+from fedcore.spec.retained_claim import describe_loss
 from fedcore.spec.status import MESSAGE_CHARS, Ending
 from fedcore_operator.api import names
 from fedcore_operator.api.names import Role
@@ -87,6 +88,10 @@ def set_delivery(
 def _obstacle(status: Status, job: Job, settings: OperatorSettings) -> str:
     if not keeps_checkpoints(job):
         return "the job has no checkpoint volume or bucket, so the model was deleted with its pod"
+    # A coordinator that already delivers has the claim mounted, and may finish.
+    is_under_way = status.delivery is not None and status.delivery.start_time is not None
+    if not is_under_way and (loss := describe_loss(status, job.claim)):
+        return loss
     if job.spec.suspend:
         return "the job is suspended"
     if status.progress is not None and job.spec.rounds > status.progress.total_rounds:

@@ -16,6 +16,7 @@ from fedcore.protocol.reasons import EndReason
 from fedcore.shipping.launcher import IMAGE_REASONS
 from fedcore.spec import format_indexes, parse_indexes
 from fedcore.spec.pod_checks import describe_uncovered_workers
+from fedcore.spec.retained_claim import describe_loss
 from fedcore.spec.status import MAX_PROBLEMS, MESSAGE_CHARS, JobProblem
 from fedcore_operator.api.conditions import (
     ConditionType,
@@ -73,6 +74,8 @@ def diagnose(
     # Blockers hold up the job now; past problems say how its processes have last ended.
     had_ended = is_finished(job.status)
     job = replace(job, status=status)
+    if loss := describe_loss(status, job.claim):
+        blockers.insert(0, JobProblem(reason=Reason.CLAIM_LOST, message=loss))
     past: list[JobProblem] = []
     if had_ended and is_finished(status):
         # The pods may be gone by now, so only the status still knows what was wrong with them.

@@ -150,6 +150,15 @@ def create_failure_event(job: StoredJob, failure: CreateFailure) -> KubeEvent:
     return KubeEvent("Warning", "PodCreateFailed", message)
 
 
+def volume_not_retained_event(volume: str, refusal: str) -> KubeEvent:
+    """Return the event for a volume whose reclaim policy the operator was not allowed to set."""
+    message = (
+        f"the volume {volume} may be deleted with its claim or its namespace; ask an administrator "
+        f"to give it the reclaim policy Retain: {refusal}"
+    )
+    return KubeEvent("Warning", "VolumeNotRetained", message, volume)
+
+
 def _acceptance(before: Status, after: Status) -> Iterator[KubeEvent]:
     old = condition(before, ConditionType.ACCEPTED)
     new = condition(after, ConditionType.ACCEPTED)

@@ -64,7 +64,7 @@ class DryRunResult:
 class Observation:
     """Everything that `reconcile` knows besides the job and the time.
 
-    The polls, the failures and ``pods_with_secret`` may be lost at any time.
+    The polls, the failures, ``pods_with_secret`` and ``checked_volume`` may be lost at any time.
     """
 
     pods: JobPods
@@ -88,6 +88,8 @@ class Observation:
     read_errors: Mapping[ClusterObject, str] = field(default_factory=dict)
     """Why some of those cannot be read."""
     readers: tuple[ReaderPod, ...] = ()
+    checked_volume: str = ""
+    """The PersistentVolume that this process has lately retained, or tried to."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,8 +24,8 @@ from fedcore_operator.api.conditions import (
     set_condition,
     waits_for_kueue,
 )
-from fedcore_operator.api.job import RejectedJob
-from fedcore_operator.controller.actions import Delete, plan_actions
+from fedcore_operator.api.job import Job, RejectedJob
+from fedcore_operator.controller.actions import Delete, plan_actions, plan_retention
 from fedcore_operator.controller.admission import judge_spec, set_accepted, takes_effect
 from fedcore_operator.controller.cleanup import expiry, next_cleanup
 from fedcore_operator.controller.completion import apply_result
@@ -42,6 +42,7 @@ from fedcore_operator.controller.events import (
 from fedcore_operator.controller.exit_causes import LOST_AFTER
 from fedcore_operator.controller.heartbeat import next_heartbeat, set_heartbeat, without_heartbeat
 from fedcore_operator.controller.kueue.admission import follow_workload
+from fedcore_operator.controller.lost_claim import fail_without_claim, note_volume
 from fedcore_operator.controller.pending_pods import set_coordinator_ready
 from fedcore_operator.controller.progress import set_last_summary, set_progress
 from fedcore_operator.controller.queueing import admit, dequeue, describe_queue, enqueue
@@ -69,7 +70,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from fedcore.spec import Status
-    from fedcore_operator.api.job import Job, StoredJob
+    from fedcore_operator.api.job import StoredJob
     from fedcore_operator.api.settings import OperatorSettings
     from fedcore_operator.controller.actions import Action
     from fedcore_operator.controller.events import KubeEvent
@@ -110,6 +111,10 @@ def reconcile(
     verdict = judge_spec(requested, observed, settings)
     judged = set_accepted(requested, verdict, observed, now)
     effective = _job_in_effect(requested, observed, is_accepted=takes_effect(verdict))
+    retention: tuple[Action, ...] = ()
+    if isinstance(effective, Job):
+        judged = note_volume(judged, effective, observed)
+        retention = plan_retention(judged, effective, observed, settings)
 
     # 2. Decide, according to how far the job has come.
     if isinstance(effective, RejectedJob):
@@ -128,7 +133,9 @@ def reconcile(
     # 3. Explain the result. A job that asks for more keeps its result until its new pods are
     #    accepted. Meanwhile its diagnosis is about that request.
     diagnosed = requested if asks_to_continue(requested) else effective
-    return replace(decision, status=diagnose(decision.status, diagnosed, observed, settings, now))
+    status = diagnose(decision.status, diagnosed, observed, settings, now)
+    # The volume comes first, since the other actions may delete the job.
+    return replace(decision, status=status, actions=(*retention, *decision.actions))
 
 
 def _job_in_effect(
@@ -234,6 +241,7 @@ def _next_status(
 
     # A result counts even if the job is being suspended.
     status = apply_result(status, job, observed, now)
+    status = fail_without_claim(status, job, observed, now)
     if is_finished(status):
         return status
 

@@ -4,14 +4,20 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from fedcore.spec.retained_claim import READER_ANNOTATION, UID_LABEL, describe_reader
-from fedcore_operator.api.names import claim_name
+from fedcore.spec.retained_claim import (
+    READER_ANNOTATION,
+    UID_LABEL,
+    describe_reader,
+    has_used_claim,
+)
+from fedcore_operator.api.names import JOB_LABEL, claim_name
 from fedcore_operator.api.profiles import profile_of
 from fedcore_operator.resources.template_merge import strategic_merge
 from fedcore_operator.resources.volume_claims import claim_source, new_claim
 
 if TYPE_CHECKING:
-    from fedcore_operator.api.job import Job
+    from fedcore.spec.retained_claim import ClaimState
+    from fedcore_operator.api.job import Job, StoredJob
     from fedcore_operator.api.settings import OperatorSettings
     from fedcore_operator.resources.metadata import Manifest
 
@@ -54,6 +60,9 @@ def checkpoint_claim(
     checkpoint = job.spec.coordinator.checkpoint
     if checkpoint.claim_name is not None or not has_checkpoint_volume(job):
         return None
+    # On a new claim, the job would start again from round 1.
+    if has_used_claim(job.status):
+        return None
 
     # The claim records how to start a pod that reads it, because it outlives the job.
     metadata = {
@@ -73,3 +82,25 @@ def checkpoint_claim(
         # Argo CD can track objects by this label, and would prune one that has no owner.
         del claim["metadata"]["labels"]["app.kubernetes.io/instance"]
     return claim
+
+
+def retention_patch(job: StoredJob, claim: ClaimState, volume: Manifest) -> Manifest | None:
+    """Return the patch with which a PersistentVolume outlives its claim; None if none is due.
+
+    It copies to the volume what is needed to find it, and to make the claim again.
+    """
+    metadata = volume["metadata"]
+    # Anyone can make a claim that names somebody else's volume.
+    if (volume["spec"].get("claimRef") or {}).get("uid") != claim.uid:
+        return None
+    # Once is enough. An administrator who changes the policy back wants to free the storage.
+    if UID_LABEL in (metadata.get("labels") or {}):
+        return None
+    return {
+        "metadata": {
+            "resourceVersion": metadata["resourceVersion"],
+            "labels": {JOB_LABEL: job.name, UID_LABEL: job.uid},
+            "annotations": {READER_ANNOTATION: claim.reader},
+        },
+        "spec": {"persistentVolumeReclaimPolicy": "Retain"},
+    }

@@ -87,6 +87,15 @@ class JobCache:
         """Return a job."""
         return self._jobs.get(key)
 
+    def jobs_with_claim(self, namespace: str, name: str) -> list[JobKey]:
+        """Return the keys of the jobs whose run is on a claim."""
+        return [
+            key
+            for key, job in self._jobs.items()
+            if key.namespace == namespace
+            and (job.get("status") or {}).get("checkpointClaim") == name
+        ]
+
     def children(self, key: JobKey) -> tuple[RawObject, ...]:
         """Return the objects with a job's label."""
         return tuple(self._children.get(key, {}).values())

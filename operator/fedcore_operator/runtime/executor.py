@@ -22,15 +22,17 @@ from fedcore_operator.controller.actions import (
     CreatePod,
     CreateSecret,
     Delete,
+    RetainVolume,
     UpdateJobInput,
     UpdateStatus,
 )
 from fedcore_operator.controller.admission import describe_conflict
 from fedcore_operator.controller.api_responses import CreateResult, create_result
-from fedcore_operator.controller.events import create_failure_event
+from fedcore_operator.controller.events import create_failure_event, volume_not_retained_event
 from fedcore_operator.controller.observation import CreateFailure
 from fedcore_operator.controller.restarts import CREATE_RETRY
 from fedcore_operator.errors import ApiRequestError
+from fedcore_operator.resources.checkpoint_volume import retention_patch
 from fedcore_operator.resources.metadata import controller_of, is_up_to_date, kind_and_name
 from fedcore_operator.resources.secrets import pod_secret
 from fedcore_operator.resources.template_merge import strategic_merge
@@ -39,6 +41,7 @@ from fedcore_operator.runtime.cache import JobKey
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Iterable, Sequence
 
+    from fedcore.spec.retained_claim import ClaimState
     from fedcore_operator.api.job import StoredJob
     from fedcore_operator.clients.job_credentials import OperatorCredentials
     from fedcore_operator.clients.kubernetes_api import ApiResponse, KubernetesApi
@@ -63,6 +66,8 @@ class ExecutorState:
     pods need."""
     pods_with_secret: set[str] = field(default_factory=set)
     """uids of the pods whose Secret exists. The operator cannot read Secrets to find out."""
+    checked_volume: str = ""
+    """The PersistentVolume that was last retained, or could not be."""
 
 
 @dataclass(slots=True)
@@ -210,6 +215,21 @@ class Executor:
             case CreateSecret(pod):
                 await self._creations.wait()
                 await self._create_secret(execution, pod, pod.uid)
+            case RetainVolume(claim):
+                await self._retain_volume(execution, claim)
+
+    async def _retain_volume(self, execution: Execution, claim: ClaimState) -> None:
+        response = await self._send(self._kube.get_cluster_object("PersistentVolume", claim.volume))
+        if response.ok and (patch := retention_patch(execution.job, claim, dict(response.body))):
+            response = await self._send(self._kube.patch_volume(claim.volume, patch))
+        if response.status.code == 409:
+            raise ApiRequestError(response.status.message, 409)  # repeat it with the new version
+        # A policy of the cluster may forbid this, which is no reason not to train.
+        if _result(response) is CreateResult.REFUSED:
+            execution.events.append(
+                volume_not_retained_event(claim.volume, response.status.message)
+            )
+        execution.state.checked_volume = claim.volume
 
     async def _apply(self, execution: Execution, manifest: Manifest, *, corrects: bool) -> None:
         # Read the object first. The cache may be behind, or the object may have lost the label by

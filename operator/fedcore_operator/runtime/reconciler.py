@@ -15,11 +15,12 @@ from typing import TYPE_CHECKING, Literal
 
 from fedcore._util.process.log import log_event, log_failure
 from fedcore.spec import KIND
+from fedcore.spec.retained_claim import parse_claim
 from fedcore_operator.api.conditions import is_finished
 from fedcore_operator.api.job import Job, last_accepted, parse_job, with_sites
 from fedcore_operator.api.names import workload_name
 from fedcore_operator.api.profiles import with_profile
-from fedcore_operator.api.start_model import needs_other_jobs, with_start_model
+from fedcore_operator.api.start_model import needs_other_jobs, with_source_claim, with_start_model
 from fedcore_operator.clients.event_recorder import EventRecorder
 from fedcore_operator.controller.admission import needs_dry_run, storage_problem
 from fedcore_operator.controller.api_responses import dry_run_result, error_class
@@ -41,6 +42,7 @@ from fedcore_operator.runtime.site_cache import SiteCache
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from fedcore.spec.retained_claim import ClaimState
     from fedcore_operator.api.job import RejectedJob, StoredJob
     from fedcore_operator.api.settings import OperatorSettings
     from fedcore_operator.clients.kubernetes_api import KubernetesApi
@@ -280,13 +282,14 @@ class Reconciler:
         if is_resync:
             memory.resync_at = self._clock() + _RESYNC_SECONDS * random.uniform(0.9, 1.1)
             memory.executor.pods_with_secret.clear()  # a Secret may have been deleted
+            memory.executor.checked_volume = ""  # what refused the patch may be gone
             self.sites.forget(key.namespace)
         return True
 
     async def _observe(
         self, key: JobKey, job: Job | RejectedJob, state: ExecutorState, now: datetime
     ) -> tuple[Job | RejectedJob, Observation]:
-        """Return the job with its bucket and sites, and all else that the decision depends on."""
+        """Return the job with its claim, bucket and sites, and all else that a decision needs."""
         credentials = self._executor.credentials
         pods = []
         readers = []
@@ -301,11 +304,12 @@ class Reconciler:
             elif controller_of(child).get("uid") == job.uid:
                 objects.append(child)
 
+        claim = await self._read_claim(job)
         accepted = last_accepted(job)
         if accepted is not None:
-            accepted = await self._resolve(accepted, now)
+            accepted = await self._resolve(replace(accepted, claim=claim), now)
         if isinstance(job, Job):
-            job = await self._resolve(job, now)
+            job = await self._resolve(replace(job, claim=claim), now)
         dry_run = await self._dry_run(job) if needs_dry_run(job, self._settings) else None
         references = set()
         for version in (job, accepted):
@@ -326,6 +330,7 @@ class Reconciler:
             cluster_objects=cluster_objects,
             read_errors=read_errors,
             readers=tuple(readers),
+            checked_volume=state.checked_volume,
         )
 
     async def _resolve(self, job: Job, now: datetime) -> Job:
@@ -333,10 +338,26 @@ class Reconciler:
         job = with_profile(job, self._settings.profiles)
         others = await self._read_jobs(job.namespace) if needs_other_jobs(job) else []
         job = with_start_model(job, others)
+        for other in others:
+            if job.started_from is not None and job.started_from.uid == other.uid:
+                job = with_source_claim(job, other, await self._read_claim(other))
         if not job.spec.workers.sites:
             return job
         registered = await self.sites.read(job.namespace)
         return with_sites(job, registered, self._executor.credentials.coordinator_key(job), now)
+
+    async def _read_claim(self, job: StoredJob) -> ClaimState | None:
+        """Read the claim with a job's run; None if it has none.
+
+        It is never cached: a coordinator on the wrong claim would start again from round 1.
+        """
+        if not job.status.checkpoint_claim:
+            return None
+        metadata = {"namespace": job.namespace, "name": job.status.checkpoint_claim}
+        response = await self._kube.get({"kind": "PersistentVolumeClaim", "metadata": metadata})
+        if not response.ok and response.status.code != 404:
+            raise ApiRequestError(response.status.message, response.status.code)
+        return parse_claim(response.body if response.ok else None)
 
     async def _read_jobs(self, namespace: str) -> list[StoredJob]:
         """Read the jobs of a namespace. The cache may not know yet that the last one has ended."""

@@ -1,4 +1,4 @@
-"""The watches of jobs, their children and sites, which is all that kopf is used for.
+"""The watches of jobs, their children, claims and sites, which is all that kopf is used for.
 
 Its handlers only fill the cache and the queue: kopf logs an exception in a handler and then forgets
 the event.
@@ -59,6 +59,9 @@ class Watches:
         kopf.on.event(GROUP, VERSION, SITES, id=SITES, registry=registry)(self._site_event)
         for group, version, plural in _CHILD_RESOURCES:
             kopf.on.event(group, version, plural, id=plural, registry=registry)(self._child_event)
+        # A user's own claim has no label of a job, so all claims are watched. None is kept.
+        claims = "persistentvolumeclaims"
+        kopf.on.event("", "v1", claims, id=claims, registry=registry)(self._claim_event)
         return registry
 
     async def _job_event(self, event: kopf.RawEvent, **_: Any) -> None:
@@ -73,6 +76,11 @@ class Watches:
         for key in self.cache.job_keys():
             if key.namespace == event["object"]["metadata"]["namespace"]:
                 self.queue.add(key)
+
+    async def _claim_event(self, event: kopf.RawEvent, **_: Any) -> None:
+        metadata = event["object"]["metadata"]
+        for key in self.cache.jobs_with_claim(metadata["namespace"], metadata["name"]):
+            self.queue.add(key)
 
     async def _child_event(self, event: kopf.RawEvent, resource: kopf.Resource, **_: Any) -> None:
         if resource.plural == "pods":

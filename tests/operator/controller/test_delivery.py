@@ -83,6 +83,14 @@ def awaited(cluster):
     ]
 
 
+def test_nothing_is_delivered_from_a_claim_that_is_gone():
+    cluster = succeeded()
+    cluster.objects.clear()
+    wait(cluster, minutes=1)
+    assert "no longer exists" in see(cluster, "clinic").obstacle
+    assert (running(cluster), cluster.claim) == ([], None)
+
+
 @pytest.mark.parametrize(
     ("policy", "left"),
     [("All", []), ("None", ["mnist-coordinator-1", "mnist-coordinator-3", "mnist-worker-2-1"])],
@@ -92,7 +100,7 @@ def test_each_site_is_served_when_it_returns(policy, left):
     ended = cluster.status
     assert (ended.delivery.sites, running(cluster)) == (SITES, [])
     for attempt, site, others in ((2, "clinic", ("bank",)), (3, "bank", ())):
-        cluster.objects.clear()
+        cluster.objects = {("PersistentVolumeClaim", ended.checkpoint_claim): cluster.claim}
         wait(cluster, minutes=1)
         assert see(cluster, site).serving == (site,)
         assert (running(cluster), awaited(cluster)) == ([f"mnist-coordinator-{attempt}"], [site])
@@ -101,9 +109,6 @@ def test_each_site_is_served_when_it_returns(policy, left):
         )
         assert secret_of(cluster.pods_of("coordinator")[-1]) in cluster.secrets
         assert ("NetworkPolicy", "mnist-coordinator") in cluster.objects
-        assert "PersistentVolumeClaim" not in {kind for kind, _ in cluster.objects}, (
-            "an empty volume has no model"
-        )
         before = cluster.status
         assert report(cluster, *others).sites == others
         assert [one.message for one in delivery_events(before, cluster.status)] == [

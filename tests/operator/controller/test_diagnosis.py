@@ -9,14 +9,10 @@ from fedcore.jobs.kubernetes.snapshot import take_snapshot
 from fedcore.reporting.views.explanations import AdvisedCommand
 from fedcore.spec.loading.draft import Draft
 from fedcore.spec.loading.overrides import apply
-from fedcore_operator.api.conditions import Reason, condition
-from fedcore_operator.api.job import parse_job
-from fedcore_operator.controller.observation import DryRunResult
-from fedcore_operator.controller.reconcile import reconcile
+from fedcore_operator.api.conditions import condition
 from support.advice import advised
 from support.cluster_model import Cluster, Operator
 from support.fedjob_objects import why
-from support.operator_objects import SETTINGS, observe
 
 EPHEMERAL = {"coordinator": {"checkpoint": {"ephemeral": True}}}
 LIMITED = {"resources": {"limits": {"memory": "256Mi"}}}
@@ -363,17 +359,6 @@ def test_resuming_is_not_advised_if_it_loses_the_client_state(end, workers, with
     run.end(end, workers_with_state=with_state)
     assert ("fedjob resume" in run.why()) is is_advised
     assert ("workers.stateClaimTemplate" in run.why()) is not is_advised
-
-
-def test_a_job_whose_claim_is_found_missing_is_not_resumed_again():
-    run = Run().train()
-    run.end("Completed")
-    assert run.change(resumeCount=1).resumption.reason == "NeedsMoreRounds"
-    run.cluster.edit(lambda spec: spec.update(rounds=10))
-    refusal = DryRunResult(Reason.CANNOT_CONTINUE, "the claim no longer exists")
-    job = parse_job(run.cluster.job)
-    status = reconcile(job, observe(dry_run=refusal), SETTINGS, run.cluster.now).status
-    assert (status.resumption.reason, status.resumption.message) == ("Impossible", refusal.message)
 
 
 def test_a_job_whose_prefix_is_in_use_is_not_resumed():

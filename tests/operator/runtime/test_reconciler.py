@@ -23,6 +23,7 @@ from fedcore_operator.controller.actions import MAX_NEW_PODS
 from fedcore_operator.errors import ApiRequestError
 from fedcore_operator.metrics.counters import OperatorCounters
 from fedcore_operator.resources.metadata import child_metadata
+from fedcore_operator.resources.template_merge import strategic_merge
 from fedcore_operator.runtime.cache import JobCache, JobKey
 from fedcore_operator.runtime.executor import Executor
 from fedcore_operator.runtime.health import Health
@@ -30,7 +31,7 @@ from fedcore_operator.runtime.rate_limit import RateLimiter
 from fedcore_operator.runtime.reconciler import Reconciler
 from fedcore_operator.runtime.work_queue import WorkQueue
 from support.cluster_model import Cluster, secret_of
-from support.operator_objects import SETTINGS
+from support.operator_objects import SETTINGS, make_status
 from support.status_invariants import check_status
 from support.waiting import eventually_async
 
@@ -47,6 +48,7 @@ class MemoryApi:
         self.job = Cluster(spec).job
         self.job["metadata"]["resourceVersion"] = "1"
         self.objects, self.events, self.requests, self.responses = {}, {}, [], {}
+        self.other_jobs = []
         self._ids = count(1)
 
     def _record(self, verb, name):
@@ -97,6 +99,20 @@ class MemoryApi:
         stored = self.objects.get((manifest["kind"], manifest["metadata"]["name"]))
         return ApiResponse(404, {}) if stored is None else ApiResponse(200, stored)
 
+    async def list_all(self, *_):
+        return ApiResponse(200, {"items": self.other_jobs})
+
+    async def get_cluster_object(self, kind, name):
+        return await self.get({"kind": kind, "metadata": {"name": name}})
+
+    async def patch_volume(self, name, patch):
+        response = self._record("patch", name)
+        if response is not None:
+            return response
+        key = "PersistentVolume", name
+        self.objects[key] = strategic_merge(self.objects[key], patch)
+        return ApiResponse(200, self.objects[key])
+
     async def update(self, manifest):
         self._record("update", manifest["metadata"]["name"])
         self.objects[manifest["kind"], manifest["metadata"]["name"]] = manifest
@@ -143,7 +159,7 @@ class NoPolls:
         pass
 
 
-def start(api, credentials=CREDENTIALS):
+def start(api, credentials=CREDENTIALS, settings=SETTINGS):
     """Return a new operator's reconciler and queue, and a function that reads its metrics."""
     registry, clock = CollectorRegistry(), asyncio.get_running_loop().time
     counters = OperatorCounters(registry)
@@ -151,7 +167,7 @@ def start(api, credentials=CREDENTIALS):
     health = Health(cache, queue, SimpleNamespace(renewed_at=None), clock)
     executor = Executor(api, cache, credentials, RateLimiter(1000, clock))
     reconciler = Reconciler(
-        api, cache, queue, executor, NoPolls(), health, SETTINGS, clock, counters
+        api, cache, queue, executor, NoPolls(), health, settings, clock, counters
     )
     return (
         reconciler,
@@ -160,11 +176,11 @@ def start(api, credentials=CREDENTIALS):
     )
 
 
-def reconcile(api, times=1, credentials=CREDENTIALS):
+def reconcile(api, times=1, credentials=CREDENTIALS, settings=SETTINGS):
     """Let a new operator reconcile the job."""
 
     async def scenario():
-        reconciler, _, _ = start(api, credentials)
+        reconciler, _, _ = start(api, credentials, settings)
         for _ in range(times):
             await reconciler.reconcile(KEY)
 
@@ -483,6 +499,81 @@ def test_a_job_whose_claim_was_deleted_does_not_start_over(api):
     api.job["spec"]["resumeCount"] = api.job["metadata"]["generation"] = 2
     reconcile(api, times=2)
     assert (api.accepted.reason, api.job["status"]["phase"]) == ("CannotContinue", "Failed")
+
+
+def test_a_job_does_not_start_from_a_job_whose_claim_is_gone(api):
+    earlier = copy.deepcopy(api.job)
+    earlier["metadata"] |= {"name": "earlier", "uid": "earlier-uid"}
+    earlier["status"] = make_status(
+        ("Complete", "True", "Completed"),
+        result={"reason": "Completed", "sha256": "f" * 64},
+        checkpointClaim="kept",
+        reader="{}",
+    ).to_api()
+    api.other_jobs = [earlier]
+    api.job["spec"]["task"]["initialWeights"] = "job:earlier"
+    reconcile(api, times=2)
+    assert (api.accepted.reason, api.pods()) == ("NoStartModel", [])
+    assert "the claim kept no longer exists" in api.accepted.message
+
+    api.objects["PersistentVolumeClaim", "kept"] = {"metadata": {"name": "kept"}}
+    reconcile(api)
+    assert api.pods() == PODS
+
+
+RETAINING = SETTINGS.model_copy(update={"retain_volumes": True})
+
+
+def bind_and_run(api):
+    """Start the job, give its claim a volume that goes with it, and let the coordinator run."""
+    reconcile(api)
+    claim = api.objects["PersistentVolumeClaim", api.job["status"]["checkpointClaim"]]
+    claim["spec"]["volumeName"] = "disk"
+    reference = {"uid": claim["metadata"]["uid"]}
+    api.objects["PersistentVolume", "disk"] = {
+        "metadata": {"name": "disk", "resourceVersion": "1"},
+        "spec": {"claimRef": reference, "persistentVolumeReclaimPolicy": "Delete"},
+    }
+    state = {"running": {"startedAt": "2026-11-25T12:00:00Z"}}
+    api.objects["Pod", PODS[0]]["status"] = {
+        "containerStatuses": [{"name": "coordinator", "state": state}]
+    }
+
+
+def disk(api):
+    return api.objects["PersistentVolume", "disk"]["spec"]
+
+
+def test_a_volume_is_retained_once(api):
+    bind_and_run(api)
+    reconcile(api, times=3, settings=RETAINING)
+    assert disk(api)["persistentVolumeReclaimPolicy"] == "Retain"
+    assert api.names("get").count("disk") == 1
+
+    # An administrator wants to free it.
+    disk(api)["persistentVolumeReclaimPolicy"] = "Delete"
+    reconcile(api, settings=RETAINING)
+    assert disk(api)["persistentVolumeReclaimPolicy"] == "Delete"
+
+
+@pytest.mark.parametrize("case", ["turned off", "whenDeleted", "of another claim"])
+def test_a_volume_is_left_alone(api, case):
+    if case == "whenDeleted":
+        api.job["spec"]["coordinator"] = {"checkpoint": {"whenDeleted": "Delete"}}
+    bind_and_run(api)
+    if case == "of another claim":
+        disk(api)["claimRef"]["uid"] = "theirs"
+    reconcile(api, times=2, settings=SETTINGS if case == "turned off" else RETAINING)
+    assert api.names("patch") == []
+
+
+def test_a_volume_that_may_not_be_retained_is_reported_and_holds_up_nothing(api):
+    bind_and_run(api)
+    api.responses["patch", "disk"] = ApiResponse(403, {"message": "our policy"})
+    reconcile(api, times=3, settings=RETAINING)
+    (event,) = (one for one in api.events.values() if one["reason"] == "VolumeNotRetained")
+    assert "our policy" in event["note"]
+    assert api.names("patch") == ["disk"]
 
 
 def test_an_event_that_has_expired_is_not_posted_again(api):
