@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 
 from fedcore._util.installation import describe_missing_extension
 from fedcore.jobs.errors import JobError
+from fedcore.jobs.kubernetes.claims import find_retained_runs, name_other_runs
 from fedcore.jobs.kubernetes.explain import explain
 from fedcore.jobs.kubernetes.failure_logs import quote_lost_logs, read_lost_logs
-from fedcore.jobs.kubernetes.fetch import find_retained_run
 from fedcore.jobs.kubernetes.kubectl import Kubectl
 from fedcore.jobs.kubernetes.logs import read_logs
 from fedcore.jobs.kubernetes.resume import resume, suspend
@@ -98,7 +98,8 @@ class KubernetesBackend:
         """Return a job by name, or the newest one for ``latest``.
 
         A job that was deleted is found by its name or that of its claim, as long as the claim
-        exists. Only its files, its summary and the logs of its failed workers can be read.
+        exists. Only its files, its summary and the logs of its failed workers can be read. If
+        several had the name, it means the newest, and the claims of the others are named.
         """
         source = self._source(name)
         if source.find() is not None:
@@ -107,10 +108,12 @@ class KubernetesBackend:
             jobs = self.jobs()
             if jobs:
                 return jobs[-1]
-        retained = find_retained_run(source)
-        if retained is None:
+        runs = find_retained_runs(source)
+        if not runs:
             raise source.not_found()
+        retained = runs[0]
         self._messenger.say(f"note: job {retained.name} was deleted; its claim is {retained.claim}")
+        name_other_runs(source, runs, retained)
         return self._open_job(source, retained)
 
     def _open_job(self, source: JobSource, retained: Snapshot | None = None) -> KubernetesJob:
@@ -159,6 +162,7 @@ class KubernetesJob:
         """Where the user wants the files, if not in ./runs."""
         self._final_copy: tuple[object, ...] | None = None
         """What identifies the last copy of the files, if the job was at rest at the time."""
+        self._has_named_other_runs = False
         self.name = source.name
 
     def definition(self) -> FederatedJob:
@@ -216,6 +220,10 @@ class KubernetesJob:
     def files(self, run_dir: Path | None = None) -> Path:
         """Copy the run directory to this machine, by default to ./runs, and return the copy."""
         snapshot = self._retained or self._source.read()
+        # The user may mean an earlier job of this name. For a deleted one, `find` has said so.
+        if self._retained is None and not self._has_named_other_runs:
+            name_other_runs(self._source, find_retained_runs(self._source), snapshot)
+            self._has_named_other_runs = True
         # Later calls use the directory that an earlier one has named.
         if run_dir is not None:
             self._copy_dir = run_dir

@@ -5,13 +5,12 @@ That may take a pod which mounts the job's claim, so it is done only if such a l
 
 from __future__ import annotations
 
-from http import HTTPStatus
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 from fedcore.jobs.errors import JobError
-from fedcore.jobs.kubernetes.errors import ApiError
+from fedcore.jobs.kubernetes.claims import read_claim
 from fedcore.jobs.kubernetes.fetch import READER_CONTAINER, fetch, reader_pod
 from fedcore.jobs.kubernetes.run_copy import is_volume_free, running_coordinator
 from fedcore.protocol.reasons import EndReason
@@ -19,6 +18,7 @@ from fedcore.protocol.run_files import FAILURE_LOGS, worker_name
 from fedcore.reporting.views.explanations import AdvisedCommand, Remark
 from fedcore.runs.failure_logs import WorkerAttempt, read_failure_logs
 from fedcore.runs.object_storage.errors import BucketError
+from fedcore.spec.retained_claim import is_another_claim
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -110,7 +110,7 @@ def _fetch_logs(source: JobSource, snapshot: Snapshot) -> dict[WorkerAttempt, li
         try:
             if coordinator is not None:
                 fetch(source.kubectl, coordinator.name, coordinator.role, [FAILURE_LOGS], folder)
-            elif snapshot.claim and is_volume_free(snapshot) and _may_mount(source, snapshot.claim):
+            elif snapshot.claim and is_volume_free(snapshot) and _may_mount(source, snapshot):
                 source.messenger.say(f"note: reading logs from claim {snapshot.claim}")
                 with reader_pod(source, snapshot) as reader:
                     fetch(source.kubectl, reader, READER_CONTAINER, [FAILURE_LOGS], folder)
@@ -121,14 +121,13 @@ def _fetch_logs(source: JobSource, snapshot: Snapshot) -> dict[WorkerAttempt, li
         return read_failure_logs(folder)
 
 
-def _may_mount(source: JobSource, name: str) -> bool:
-    """Return False if a pod would wait for this claim in vain."""
-    try:
-        claim = source.kubectl.http.get(f"{source.core_path}/persistentvolumeclaims/{name}")
-    except ApiError as error:
-        return error.code != HTTPStatus.NOT_FOUND  # not everyone may read claims
-    is_bound = claim.get("status", {}).get("phase") == "Bound"
-    return is_bound and "deletionTimestamp" not in claim["metadata"]
+def _may_mount(source: JobSource, snapshot: Snapshot) -> bool:
+    """Return False if a pod would wait for the job's claim in vain, or would find another."""
+    claim = read_claim(source, snapshot.claim)
+    if claim is None:
+        return True
+    is_usable = bool(claim.volume) and not claim.is_being_deleted
+    return is_usable and not is_another_claim(snapshot.status, claim)
 
 
 def _download(snapshot: Snapshot, folder: Path) -> None:

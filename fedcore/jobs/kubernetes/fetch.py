@@ -20,10 +20,8 @@ from typing import IO, TYPE_CHECKING, Any
 
 from fedcore.jobs.errors import UNREACHABLE, JobError
 from fedcore.jobs.kubernetes.errors import ApiError
-from fedcore.jobs.kubernetes.snapshot import take_snapshot
 from fedcore.protocol.run_files import VERSIONS
 from fedcore.spec import API_VERSION, KIND
-from fedcore.spec.retained_claim import READER_ANNOTATION, UID_LABEL
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -37,7 +35,6 @@ READER_CONTAINER = "reader"
 NEWEST_CHECKPOINT = (f"{VERSIONS}/newest.json", f"{VERSIONS}/newest.safetensors")
 """Names for the files of whichever checkpoint is the newest when they are sent."""
 _STATE = "/var/lib/fedcore"
-_JOB_LABEL = "fedcore.dev/job"
 _READER_SECONDS = 1200
 """The pod exits after this long, in case the command that started it was killed."""
 _FETCH_SECONDS = 900
@@ -67,33 +64,6 @@ with tarfile.open(fileobj=sys.stdout.buffer, mode="w|gz", dereference=True) as t
 def run_dir_of(snapshot: Snapshot) -> str:
     """Return the path of the run directory in the coordinator's pods."""
     return f"{_STATE}/{snapshot.name}-{snapshot.uid[:8]}"
-
-
-def find_retained_run(source: JobSource) -> Snapshot | None:
-    """Return the run on the claim with the source's name, or the last that a job of that name left.
-
-    The run has the form of a suspended job without pods. Return None if there is no such claim.
-    """
-    path = f"{source.core_path}/persistentvolumeclaims"
-    try:
-        claims = source.kubectl.http.items(path, labelSelector=f"{_JOB_LABEL},{UID_LABEL}")
-    except ApiError:  # not everyone may list claims
-        return None
-    runs = []
-    for claim in claims:
-        metadata = claim["metadata"]
-        job_name = metadata["labels"][_JOB_LABEL]
-        reader = metadata.get("annotations", {}).get(READER_ANNOTATION)
-        is_readable = reader is not None and "deletionTimestamp" not in metadata
-        if not is_readable or source.name not in {job_name, metadata["name"]}:
-            continue
-        job = {
-            "metadata": {**metadata, "name": job_name, "uid": metadata["labels"][UID_LABEL]},
-            "spec": {"suspend": True},
-            "status": {"phase": "Suspended", "checkpointClaim": metadata["name"], "reader": reader},
-        }
-        runs.append(take_snapshot(job))
-    return max(runs, key=lambda run: run.created, default=None)
 
 
 def reader_manifest(snapshot: Snapshot, name: str) -> dict[str, Any]:

@@ -9,6 +9,7 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 from fedcore.jobs.errors import JobError
+from fedcore.jobs.kubernetes.claims import check_claim
 from fedcore.jobs.kubernetes.fetch import NEWEST_CHECKPOINT, READER_CONTAINER, fetch, reader_pod
 from fedcore.jobs.kubernetes.watcher import is_at_rest
 from fedcore.jobs.local.download import download, updating_copy
@@ -75,6 +76,7 @@ def _fetch_files(source: JobSource, snapshot: Snapshot, folder: Path) -> None:
     if pod is not None:
         _fetch_run(partial(fetch, source.kubectl, pod.name, pod.role), folder)
     elif snapshot.claim and is_volume_free(snapshot):
+        check_claim(source, snapshot)
         with reader_pod(source, snapshot) as name:
             _fetch_run(partial(fetch, source.kubectl, name, READER_CONTAINER), folder)
     elif snapshot.url:

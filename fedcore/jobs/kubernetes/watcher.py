@@ -75,7 +75,11 @@ class JobSource:
 
     def command(self, verb: str, *arguments: str) -> str:
         """Return the shell command that applies a verb to the job."""
-        words = [verb, self.name, *arguments]
+        return self.command_for(self.name, verb, *arguments)
+
+    def command_for(self, name: str, verb: str, *arguments: str) -> str:
+        """Return the shell command that applies a verb to a job or a claim of this namespace."""
+        words = [verb, name, *arguments]
         if self._program == "fedcore":  # the plugin has this option built in
             words += ["--on", "kubernetes"]
         words += self.location_options()

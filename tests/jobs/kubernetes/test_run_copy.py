@@ -58,7 +58,8 @@ class Cluster:
     claims: list = field(default_factory=list)
 
     def items(self, path, **_):
-        lists = {"pods": self.pods, "persistentvolumeclaims": self.claims}
+        labeled = [claim for claim in self.claims if "labels" in claim["metadata"]]
+        lists = {"pods": self.pods, "persistentvolumeclaims": labeled}
         return lists.get(path.rpartition("/")[2], [])
 
     def get(self, path, **_):
@@ -97,9 +98,10 @@ class FakeKubectl(Kubectl):
     _resolved = Target("ns", "test")
 
 
-def find(cluster, kubectl, name="mnist"):
+def find(cluster, kubectl, name="mnist", messenger=None):
     kubectl.http = cluster
-    backend = KubernetesBackend(Target("ns"), Transcript(), "kubectl fedjob")
+    messenger = Transcript() if messenger is None else messenger
+    backend = KubernetesBackend(Target("ns"), messenger, "kubectl fedjob")
     backend.kubectl = kubectl
     return backend.find(name)
 
@@ -240,13 +242,47 @@ def test_a_deleted_job_is_copied_only_to_the_chosen_directory(tmp_path, kubectl,
     assert not (tmp_path / "runs").exists()
 
 
-def test_a_deleted_job_is_found_by_its_name_or_that_of_its_claim(kubectl):
-    def claim(name, age):
-        metadata = dry_run_manifests(make_job(), make_settings({}))[-1]["metadata"]
-        metadata["labels"]["fedcore.dev/job"] = "mnist"
-        return {"metadata": {**metadata, "name": name, "creationTimestamp": ago(age)}}
+def kept_claim(name, age):
+    metadata = dry_run_manifests(make_job(uid=f"uid-{name}"), make_settings({}))[-1]["metadata"]
+    return {"metadata": {**metadata, "name": name, "creationTimestamp": ago(age)}}
 
-    cluster = Cluster({}, claims=[claim("newer", 10), claim("older", 20)])
+
+def test_all_claims_of_deleted_jobs_with_one_name_are_named(kubectl):
+    claims = [kept_claim("second", 20), kept_claim("third", 10), kept_claim("first", 30)]
+    said = Transcript()
+    find(Cluster({}, claims=claims), kubectl, messenger=said)
+    chosen, second, first = said
+    assert "its claim is third" in chosen
+    assert "`kubectl fedjob report second -n ns`" in second
+    assert "`kubectl fedjob report first -n ns`" in first
+
+
+def test_a_job_does_not_hide_the_claim_of_an_earlier_one_with_its_name(kubectl):
+    said = Transcript()
+    cluster = Cluster(running(FAILED), [ended()], claims=[kept_claim("first", 30)])
+    with pytest.raises(JobError):
+        find(cluster, kubectl, messenger=said).files()
+    (note,) = said
+    assert "`kubectl fedjob report first -n ns`" in note
+
+
+@pytest.mark.parametrize(
+    ("claims", "cause"),
+    [
+        ([], "no longer exists"),
+        ([{"metadata": {"name": "own", "deletionTimestamp": ago(1)}}], "is being deleted"),
+        ([{"metadata": {"name": "own"}, "spec": {"volumeName": "other"}}], "has been replaced"),
+    ],
+)
+def test_no_pod_waits_for_a_claim_that_is_lost(tmp_path, kubectl, claims, cause):
+    stored = running(COMPLETE, checkpointClaim="own", checkpointVolume="disk", **READER)
+    with pytest.raises(JobError, match=f"the claim own {cause}.* volume disk.*; restore"):
+        find(Cluster(stored, claims=claims), kubectl).files()
+    assert asked(tmp_path) == []
+
+
+def test_a_deleted_job_is_found_by_its_name_or_that_of_its_claim(kubectl):
+    cluster = Cluster({}, claims=[kept_claim("newer", 10), kept_claim("older", 20)])
     assert find(cluster, kubectl)._retained.claim == "newer"
     assert find(cluster, kubectl, "older")._retained.claim == "older"
     with pytest.raises(JobError, match='job "other" not found'):
