@@ -5,8 +5,6 @@ jobs:
   allowed: {serviceAccounts: [mnist-data]}     # for examples/eks-irsa.yaml
 profiles:
   default:
-    ttlSecondsAfterFinished: 2592000       # a job is deleted 30 days after its end, with its volumes and the model on them
-    checkpointVolume: {whenDeleted: Delete}
     coordinator:
       nodeSelector: {eks.amazonaws.com/capacityType: ON_DEMAND}
     workers:

@@ -6,7 +6,4 @@ spec:
   rounds: 3
   task: {entrypoint: "fedcore.tasks.mnist:numpy_task"}
   workers: {replicas: 2}
-  coordinator:
-    checkpoint: {whenDeleted: Delete}      # the claim goes with its job. Remove this to use the profile's bucket
   activeDeadlineSeconds: 518400            # six days, so that a job that hangs fails before the next one is due
-  ttlSecondsAfterFinished: 31536000        # a year, or a profile's shorter time could delete the last good model

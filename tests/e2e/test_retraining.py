@@ -42,6 +42,8 @@ class Schedule:
         text = text.replace("fedcore.tasks.mnist:numpy_task", "task:Count")
         text = text.replace("rounds: 3", "rounds: 1")
         text = text.replace("replicas: 2", "replicas: 1, maxRestartsPerWorker: 0")
+        # What the guide has its reader add to free the storage of older jobs.
+        text += "  coordinator: {checkpoint: {whenDeleted: Delete}}\n"
         (self.project / "job.yaml").write_text(text)
         self.triggers = 0
 

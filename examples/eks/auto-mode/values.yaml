@@ -6,8 +6,7 @@ jobs:
   allowed: {serviceAccounts: [mnist-data]}     # for examples/eks-irsa.yaml
 profiles:
   default:
-    ttlSecondsAfterFinished: 2592000       # a job is deleted 30 days after its end, with its volumes and the model on them
-    checkpointVolume: {storageClass: fedcore-gp3, whenDeleted: Delete}
+    checkpointVolume: {storageClass: fedcore-gp3}
     stateVolume: {storageClass: fedcore-gp3}
     coordinator:
       nodeSelector: {karpenter.sh/capacity-type: on-demand}
