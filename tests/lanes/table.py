@@ -154,6 +154,7 @@ SHARDS = [
         "e2e/test_disks.py e2e/test_retraining.py",
         f"{_KUBERNETES} examples/retraining/",
     ),
+    Group("cluster-deletions", "long-e2e", "e2e/test_deletions.py", f"{_KUBERNETES} examples/eks/"),
     Group("cluster-kueue", "long-e2e", "e2e/test_kueue.py", _KUBERNETES),
     Group("cluster-spot", "long-e2e", "e2e/test_spot_nodes.py", f"{_KUBERNETES} fedcore/worker/"),
     Group("cluster-contract", "e2e long-e2e", "e2e/test_contract.py", _KUBERNETES),

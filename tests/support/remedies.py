@@ -88,6 +88,10 @@ REMEDIES = {
     ),
     "do not set coordinator.checkpoint.ephemeral": NewJob("coordinator.checkpoint.ephemeral=false"),
     "choose another prefix for a new job": NewJob("coordinator.checkpoint.url=s3://bucket/other"),
+    "restore the claim from its volume": Scenario(
+        "tests/e2e/test_deletions.py::test_a_stopped_job_goes_on_only_with_its_own_claim"
+    ),
+    "to start over, delete the job and apply it again": NewJob(""),
     "name one of the cluster's StorageClasses": Scenario(
         "tests/e2e/test_remedies.py::test_a_job_without_storage_can_name_a_class"
     ),
