@@ -63,6 +63,9 @@ _Written = TypeVar("_Written")
 
 _MAX_MESSAGE_CHARS = 2000
 _LISTED_SLOW_WORKERS = 3
+STALLED_UPLOAD_SECONDS = 30.0
+"""How long an idle upload keeps disk space that others wait for. With less, workers on bad links
+could drop each other's uploads forever."""
 
 
 class _RoundTrip(NamedTuple):
@@ -140,7 +143,7 @@ class Runtime:
         self.versions = versions
         self.spool = spool
         self.uploads = PendingUploads(spool)
-        self.partial_uploads = PartialUploads(spool)
+        self.partial_uploads = PartialUploads(spool, self.now)
         self.aggregator = aggregator(scheme, versions, self._release_upload, spool.folder)
         self._calls: dict[int, asyncio.Future[msg.Reply]] = {}
         """The calls that wait for a reply from the engine, by ticket."""
@@ -361,6 +364,7 @@ class Runtime:
         self, upload: Upload | None, state: Mapping[str, Any]
     ) -> CheckpointResult:
         """Store version 0, from the start file if the job has one, or else from an upload."""
+        self.partial_uploads.drop_older(1)  # other workers' unfinished initial weights take room
         self._check_room(upload)
         source = self._start_file or upload
         if source is None:  # a strategy creates the model
@@ -380,7 +384,29 @@ class Runtime:
         return Room.of(self.spool.folder.parent)
 
     def must_hold_back_upload(self, size_bytes: int) -> bool:
-        """Return whether a new update has to wait, because the disk might otherwise fill up."""
+        """Return whether a new update has to wait, because the disk might otherwise fill up.
+
+        If nothing else would make room for it, uploads that have stalled are dropped first.
+        """
+        while self._lacks_room_for(size_bytes):
+            # Something is under way that will free a file.
+            if self.uploads_in_flight or self.aggregator.is_adding:
+                return True
+            # Waiting is useless: the round needs all that is stored, and more than was estimated.
+            if not self.partial_uploads and not self.uploads:
+                return False
+            # The rest of a paused upload, or the report on a complete one, may still come.
+            if not self._drop_stalled_upload():
+                return True
+        return False
+
+    def _drop_stalled_upload(self) -> bool:
+        """Drop one upload that has been idle for too long, and return whether there was one."""
+        idle_since = self.now() - STALLED_UPLOAD_SECONDS
+        return self.partial_uploads.drop_oldest(idle_since) or self.uploads.drop_oldest(idle_since)
+
+    def _lacks_room_for(self, size_bytes: int) -> bool:
+        """Return whether another upload would take the room of the checkpoints or the sums."""
         growth_bytes = self.spool.count_growth_bytes(size_bytes)
         if not growth_bytes:
             return False
@@ -388,9 +414,6 @@ class Runtime:
         # The check before the first round has counted so much.
         needs = estimate_disk(self._scheme, self.aggregator.layout)
         if spool_bytes <= needs.uploads:
-            return False
-        # Waiting is useless if nothing is under way that would free a file.
-        if not self.uploads_in_flight and not self.aggregator.is_adding:
             return False
         missing_bytes = spool_bytes - self.spool.count_disk_bytes()
         return self.measure_room().free_bytes < needs.checkpoints + needs.sums + missing_bytes

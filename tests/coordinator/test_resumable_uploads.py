@@ -4,21 +4,39 @@ coordinator.
 
 from __future__ import annotations
 
+import asyncio
 import fcntl
 import json
+import math
 import socket
 import termios
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from copy import copy
+from functools import partial
 
 import numpy as np
 import pytest
 import xxhash
 from safetensors.numpy import load, save
 
+from fedcore.cli.process_command import make_site_service
+from fedcore.coordinator import runtime, serving, start_or_resume
+from fedcore.coordinator.config import CoordinatorOptions
 from fedcore.coordinator.server.limits import Limits
-from fedcore.protocol.run_files import SPOOL
-from support.coordinator import JOB, Worker, model, start_coordinator, stop_coordinator
+from fedcore.coordinator.storage import room
+from fedcore.coordinator.storage.spool import Spool
+from fedcore.protocol.run_files import MODEL, SPOOL
+from support.coordinator import (
+    JOB,
+    KEY,
+    Coordinator,
+    Worker,
+    model,
+    start_coordinator,
+    stop_coordinator,
+)
+from support.limits import HANG_SECONDS
 from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -271,6 +289,73 @@ def test_uploads_wait_if_more_of_them_would_fill_the_disk(
             eventually(lambda: len(list((tmp_path / "run" / SPOOL).iterdir())) == 13)
             answers = [upload.patch(0, 1000) for upload in (second_last, last)]
             assert answers == [(204, 1000) if admitted == 15 else (503, "busy")] * 2
-        # With nothing under way, waiting would not help.
-        running.offset()
-        assert last.patch(last.offset()) == (201, "accepted")
+        # Paused uploads keep their room, also while nothing else is under way.
+        offset = running.offset()
+        answer = last.patch(last.offset(), 2000)
+        assert answer == ((204, 2000) if admitted == 15 else (503, "busy"))
+        assert running.patch(offset) == (201, "accepted")
+
+
+@pytest.fixture
+def cramped(tmp_path, monkeypatch):
+    """Yield 15 workers of a job that needs two updates, and has disk space for 13.
+
+    Its coordinator runs in this process, so that a test can change its patience.
+    """
+    run_dir = tmp_path / "run"
+    run_dir.mkdir()
+    # Small uploads go to the disk too.
+    monkeypatch.setattr(room, "MEMORY_BYTES", 0)
+    monkeypatch.setattr(start_or_resume, "Spool", partial(Spool, memory_bytes=0))
+    limit = int(15.5 * 4 * 200_000)  # with two checkpoints
+    monkeypatch.setenv("FEDCORE_VOLUME_LIMITS", json.dumps({str(run_dir): limit}))
+    spec = {
+        "rounds": 1,
+        "task": {"entrypoint": "a:b"},
+        "workers": {"replicas": 15},
+        "quorum": {"percent": 1, "minWorkers": 2, "graceSeconds": 0},
+    }
+    (tmp_path / "job.json").write_text(json.dumps({"name": "cramped", "spec": spec}))
+    (tmp_path / "key").write_text(KEY)
+    files = {"job": tmp_path / "job.json", "token_key": tmp_path / "key", "run_dir": run_dir}
+    options = CoordinatorOptions(**files, host="127.0.0.1", port=0, metrics_port=0)
+    coordinator = serving.Coordinator(options, make_site_service)
+    loop = asyncio.new_event_loop()
+    stopped = loop.create_future()
+    monkeypatch.setattr(coordinator, "_watch_signals", lambda: stopped)
+
+    with closing(loop), ThreadPoolExecutor(1) as thread:
+        running = thread.submit(loop.run_until_complete, coordinator.run())
+        eventually(lambda: "port" in coordinator.ports or (running.done() and running.result()))
+        server = Coordinator(None, run_dir, coordinator.ports["port"], 0)
+        try:
+            everyone = [Worker(server, index).register() for index in range(15)]
+            initial = Upload(everyone[0], everyone[0].task(), save(model(values=200_000)))
+            assert initial.patch(0) == (201, "accepted")
+            yield everyone
+        finally:
+            for proxy in server.proxies:
+                proxy("close")()
+            loop.call_soon_threadsafe(stopped.set_result, None)
+            running.result(HANG_SECONDS)
+
+
+@pytest.mark.parametrize("stall", ["pause", "no report"])
+def test_uploads_that_have_stalled_give_way_to_others(cramped, monkeypatch, stall):
+    monkeypatch.setattr(runtime, "STALLED_UPLOAD_SECONDS", math.inf)
+    *stalled, first, second = [update(worker) for worker in cramped]
+    for upload in stalled:
+        if stall == "pause":
+            assert upload.patch(0, 1000) == (204, 1000)
+        else:
+            assert upload.worker.put(upload.round, upload.base, upload.body)[0] == 201
+    assert first.patch(0, 1000) == (503, "busy")
+
+    monkeypatch.setattr(runtime, "STALLED_UPLOAD_SECONDS", 0)
+    assert first.patch(0) == (201, "accepted")
+    if stall == "pause":
+        assert [upload.offset() for upload in stalled] == [0] + [1000] * 12
+    assert second.patch(0) == (201, "accepted")
+    assert second.worker.task()["kind"] == "stop"
+    run_dir = second.worker.coordinator.run_dir
+    assert load((run_dir / MODEL).read_bytes())["weight"][0] == 1 + 13.5 / 16

@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 import xxhash
@@ -141,6 +142,8 @@ class IncomingUpload:
         Bytes so far.
     offset : int
         Bytes that arrived before the current request.
+    paused_at : float
+        When its last request has ended, in the event loop's seconds.
     problem : Rejected, OSError or None
         Why the upload was refused, if it was.
     stays_compressed : bool
@@ -168,6 +171,7 @@ class IncomingUpload:
         self.identity = identity
         self.received = 0
         self.offset = 0
+        self.paused_at = 0.0
         self._hash = None if identity is None else xxhash.xxh3_128()
         self.problem: Rejected | OSError | None = None
         self.stays_compressed = reply_format.stays_compressed
@@ -401,6 +405,17 @@ class PendingUploads:
         if upload is not None:
             self.spool.give_back(upload.file)
 
+    def __len__(self) -> int:
+        return len(self._by_session)
+
+    def drop_oldest(self, received_before: float) -> bool:
+        """Drop the oldest upload if it is older than this time. Return whether there was one."""
+        oldest = min(self._by_session.values(), key=attrgetter("received_at"), default=None)
+        if oldest is None or oldest.received_at >= received_before:
+            return False
+        self.drop(oldest.session)
+        return True
+
     def drop_unless(self, is_current: Callable[[str], object]) -> None:
         """Drop the uploads of the sessions for which ``is_current`` is false."""
         for session in list(self._by_session):
@@ -421,8 +436,9 @@ class PartialUploads:
     read twice.
     """
 
-    def __init__(self, spool: Spool) -> None:
+    def __init__(self, spool: Spool, clock: Callable[[], float]) -> None:
         self._spool = spool
+        self._clock = clock
         self._paused: dict[str, IncomingUpload] = {}
         self._receiving: set[IncomingUpload] = set()
         """The uploads that a request is currently writing to, except those whose round has closed
@@ -449,6 +465,7 @@ class PartialUploads:
             self._spool.give_back(incoming.file, discard_bytes=True)
             return
         self._receiving.remove(incoming)
+        incoming.paused_at = self._clock()
         self.drop(incoming.identity.worker)
         self._paused[incoming.identity.worker] = incoming
 
@@ -461,6 +478,18 @@ class PartialUploads:
         paused = self._paused.pop(worker, None)
         if paused is not None:
             self._spool.give_back(paused.file, discard_bytes=True)
+
+    def __len__(self) -> int:
+        """Return the number of paused uploads."""
+        return len(self._paused)
+
+    def drop_oldest(self, paused_before: float) -> bool:
+        """Delete the upload that paused first, if before this time. Return whether it did."""
+        worker = min(self._paused, key=lambda name: self._paused[name].paused_at, default=None)
+        if worker is None or self._paused[worker].paused_at >= paused_before:
+            return False
+        self.drop(worker)
+        return True
 
     def drop_older(self, round_number: float) -> None:
         """Delete the uploads for earlier rounds.
