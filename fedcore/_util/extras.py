@@ -5,7 +5,7 @@ EXTRAS = {
     "onnx": "onnx",
     "privacy": "dp-accounting scipy",
     "report": "matplotlib",
-    "s3": "obstore",
+    "s3": "botocore obstore",
     "tables": "formulaic matplotlib polars scipy",
     "tensorboard": "tensorboardx",
 }
