@@ -12,7 +12,9 @@ import yaml
 
 from support.limits import HANG_SECONDS
 from support.waiting import eventually
-from tests.cluster.fixtures import own_cluster
+from tests.cluster.fixtures import cluster_with
+from tests.cluster.image_store import image_store
+from tests.cluster.images import archive, reference
 from tests.cluster.kubernetes import Kubernetes
 from tests.cluster.places import REPOSITORY
 from tests.e2e.conftest import CHART, own_images
@@ -31,6 +33,7 @@ NODE_LABELS = {
     "node-1": ("eks.amazonaws.com/capacityType=ON_DEMAND", "karpenter.sh/capacity-type=on-demand"),
     "node-2": ("eks.amazonaws.com/capacityType=SPOT", "karpenter.sh/capacity-type=spot"),
 }
+IMAGES = ("operator", "coordinator")
 RELEASE = ("fedcore", "--namespace=system")
 WAIT = ("--wait", f"--timeout={HANG_SECONDS}s")
 TASK = """\
@@ -88,18 +91,24 @@ class Installation:
         self.cluster.helm("upgrade", *RELEASE, CHART, *options)
 
 
+def make_store():
+    return image_store([archive(name) for name in IMAGES])
+
+
 @pytest.fixture(scope="module", params=VALUES)
 def installation(request):
     """Yield a cluster whose volumes go with their claims, like those of a cloud's StorageClass."""
     values_file = VALUES[request.param]
-    flags = (*own_images(), "--set=progress.pollSeconds=1")
+    # To save builds, the workers run in the coordinator's image.
+    images = own_images(lambda name: reference(name if name in IMAGES else "coordinator"))
+    flags = (*images, "--set=progress.pollSeconds=1")
     storage_class = "local"
     if values_file is not None:
         flags = (f"--values={values_file}", *flags)
         profile = yaml.safe_load(values_file.read_text())["profiles"]["default"]
         storage_class = profile.get("checkpointVolume", {}).get("storageClass", storage_class)
 
-    with own_cluster(len(NODE_LABELS)) as cluster:
+    with cluster_with(len(NODE_LABELS), make_store) as cluster:
         for node, labels in NODE_LABELS.items():
             cluster.kubectl("label", "node", node, *labels)
         like_local = {
