@@ -8,6 +8,7 @@ from __future__ import annotations
 import gzip
 import hashlib
 import io
+import math
 import re
 import shutil
 import stat
@@ -15,11 +16,12 @@ import tarfile
 import unicodedata
 import zlib
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from itertools import pairwise
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore.shipping.errors import ProjectError
 
@@ -128,37 +130,31 @@ def pack(folder: Path, files: Iterable[Path]) -> ProjectArchive:
             contents[name] = content
 
     executable = {name for name in contents if paths[name].stat().st_mode & stat.S_IXUSR}
-    buffer = _BoundedBuffer()
-    try:
-        _write_archive(buffer, contents, executable)
-    except BufferError:
+    data = pack_files(contents, executable, give_up_bytes=MAX_BYTES)
+    if len(data) > MAX_BYTES:
         included_sizes = {name: sizes[name] for name in contents}
-        raise _project_too_large(f"{folder} is too large", included_sizes) from None
-    data = buffer.getvalue()
+        raise _project_too_large(f"{folder} is too large", included_sizes)
     read_archive(data)  # tell the author now what a pod or a site would refuse
     return ProjectArchive(data, tuple(contents), tuple(secrets))
 
 
-def pack_files(contents: Mapping[str, bytes], executable: Collection[str] = ()) -> bytes:
-    """Return the archive of these files, which are given by their relative paths."""
+def pack_files(
+    contents: Mapping[str, bytes], executable: Collection[str] = (), give_up_bytes: float = math.inf
+) -> bytes:
+    """Return the archive of these files, which are given by their relative paths.
+
+    Compressing takes time, so a result of more than ``give_up_bytes`` may be incomplete.
+    """
     buffer = io.BytesIO()
-    _write_archive(buffer, contents, executable)
-    return buffer.getvalue()
 
+    class Content(io.BytesIO):
+        def read(self, size: int | None = -1) -> bytes:
+            if buffer.tell() > give_up_bytes:
+                raise BufferError
+            return super().read(size)
 
-class _BoundedBuffer(io.BytesIO):
-    """Ends the compression of a project with a BufferError, as soon as it exceeds `MAX_BYTES`."""
-
-    def write(self, data: Any) -> int:
-        if self.tell() + len(data) > MAX_BYTES:
-            raise BufferError
-        return super().write(data)
-
-
-def _write_archive(
-    buffer: io.BytesIO, contents: Mapping[str, bytes], executable: Collection[str]
-) -> None:
     with (
+        suppress(BufferError),
         gzip.GzipFile(fileobj=buffer, mode="wb", mtime=0) as compressed,
         tarfile.open(fileobj=compressed, mode="w") as tar,
     ):
@@ -166,7 +162,8 @@ def _write_archive(
             member = tarfile.TarInfo(name)
             member.size = len(content)
             member.mode = 0o755 if name in executable else 0o644
-            tar.addfile(member, io.BytesIO(content))
+            tar.addfile(member, Content(content))
+    return buffer.getvalue()
 
 
 def read_archive(

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from fedcore._util.files.guarded_path import GuardedPath
 from fedcore._util.text import first_names
-from fedcore.shipping.archive import unpack
+from fedcore.shipping.archive import MAX_BYTES, unpack
 from fedcore.shipping.errors import InstallError, ProjectError
 from fedcore.shipping.launcher import become_fedcore, exit_on_sigterm, fail, put_first_in_path
 from fedcore.shipping.package_index import PackageIndex, take_index
@@ -63,8 +63,7 @@ def start(
         GuardedPath.locate(folder, into).discard()
 
     try:
-        # An archive has fewer than ten parts, so sorting by name puts them in order.
-        archive = b"".join(part.read_bytes() for part in sorted(parts.glob("part-*")))
+        archive = _join_parts(parts)
         unpack(archive, sha256, project)
         python = _python_with(requirements, package_index, environment)
     except InstallError as error:
@@ -84,6 +83,16 @@ def start(
             os.chdir(project)
         os.environ["FEDCORE_JOB_DIR"] = str(project)
     become_fedcore(python, list(command))
+
+
+def _join_parts(folder: Path) -> bytes:
+    """Return the archive, or as much of it as shows that it is too large."""
+    archive = b""
+    # An archive has fewer than ten parts, so sorting by name puts them in order.
+    for part in sorted(folder.glob("part-*")):
+        with part.open("rb") as file:
+            archive += file.read(MAX_BYTES + 1 - len(archive))
+    return archive
 
 
 def _python_with(requirements: Sequence[str], index: PackageIndex, environment: Path) -> Path:
