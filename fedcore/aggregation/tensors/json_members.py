@@ -63,7 +63,7 @@ def read_members(text: memoryview) -> Iterator[tuple[str, memoryview]]:
 
 def read_string(text: memoryview) -> str:
     """Parse a value from `read_members` that has to be a string, or raise ValueError."""
-    if text[:1] != b'"':
+    if bytes(text[:1]) != b'"':
         raise ValueError("all values must be strings")
     try:
         string: str = _DECODER.raw_decode(str(text, "utf-8"))[0]

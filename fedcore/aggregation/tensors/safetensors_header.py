@@ -303,7 +303,7 @@ def header_size(prefix: bytes | bytearray | memoryview, limit_bytes: int = MAX_H
 
 def _parse_entries(text: memoryview) -> tuple[dict[str, Tensor], dict[str, str]]:
     """Return a header's tensors by name, and its metadata. Stop at the first mistake."""
-    if text[:1] != b"{":
+    if bytes(text[:1]) != b"{":
         raise InvalidHeaderError("the header is not a JSON object")
     tensors = {}
     metadata = {}
@@ -322,7 +322,7 @@ def _parse_entries(text: memoryview) -> tuple[dict[str, Tensor], dict[str, str]]
 
 def _parse_metadata(text: memoryview) -> dict[str, str]:
     metadata: dict[str, str] = {}
-    if text == b"null":  # MLX writes this for files without metadata
+    if bytes(text[:4]) == b"null":  # MLX writes this for files without metadata
         return metadata
     try:
         for name, value in islice(read_members(text), MAX_METADATA_ENTRIES + 1):
