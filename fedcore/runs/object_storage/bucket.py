@@ -12,7 +12,7 @@ import re
 import secrets
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
@@ -46,6 +46,9 @@ if TYPE_CHECKING:
     from obstore import GetOptions, ObjectMeta, PutMode
 
     from fedcore.runs.object_storage.multipart import MultipartClient, MultipartUpload
+
+    _Replace = Callable[[str, bytes, str | None], str | None]
+    """A function like `Bucket.replace`."""
 
 Reply = TypeVar("Reply")
 
@@ -323,24 +326,44 @@ class Bucket:
 
         try:
             with closing(self._open_multipart(_REQUEST_SECONDS)) as client:
-                return "" if self._applies_conditions(replace) else "the store ignores conditions"
+                if not self._applies_conditions(replace):
+                    return "the store ignores conditions"
+                if not self._accepts_true_conditions(replace):
+                    return "the store refuses conditions that are true"
         except BucketError as error:
             return str(error)
+        return ""
 
-    def _applies_conditions(self, replace: Callable[[str, bytes, str | None], str | None]) -> bool:
-        """Try a function like `replace` on a temporary object, and return whether it refuses."""
-        key = posixpath.join(self._probe_folder, secrets.token_hex(8))
-        self.put(key, b"first")
-        outdated_tag = self.tag(key)
-        self.put(key, b"second")
-        # The store must refuse the next two writes: the first has an outdated ETag, and the second
-        # demands that the object does not exist yet.
-        try:
+    def _applies_conditions(self, replace: _Replace) -> bool:
+        """Return whether a write is refused if its condition is false."""
+        with self._temporary_key() as key:
+            self.put(key, b"first")
+            outdated_tag = self.tag(key)
+            self.put(key, b"second")
+            # The store must refuse the next two writes: the first has an outdated ETag, and the
+            # second demands that the object does not exist yet.
             ignores_if_match = replace(key, b"third", outdated_tag) is not None
             ignores_if_none_match = replace(key, b"third", None) is not None
-        finally:
-            self.delete([key])
         return not (ignores_if_match or ignores_if_none_match)
+
+    def _accepts_true_conditions(self, replace: _Replace) -> bool:
+        """Return whether an object can be created, and then replaced."""
+        with self._temporary_key() as key:
+            if replace(key, b"first", None) is None:
+                return False
+            return replace(key, b"second", self.tag(key)) is not None
+
+    @contextmanager
+    def _temporary_key(self) -> Iterator[str]:
+        key = posixpath.join(self._probe_folder, secrets.token_hex(8))
+        try:
+            yield key
+        except BaseException:
+            # The first error says more, and the store may be down.
+            with suppress(exceptions.BaseError, OSError):
+                obstore.delete(self._store, key)
+            raise
+        self.delete([key])
 
     def _retry(self, request: Callable[[], Reply]) -> Reply:
         """Repeat a request after transient errors, and turn its final error into a BucketError."""

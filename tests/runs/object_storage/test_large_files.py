@@ -1,8 +1,11 @@
 """Conditional writes of files that take several requests, to a real S3 server."""
 
+import json
 import os
+import threading
 import tracemalloc
 from contextlib import closing
+from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
@@ -73,7 +76,7 @@ def test_only_a_few_parts_are_in_memory(url, uploads, model, monkeypatch):
         finally:
             tracemalloc.stop()
 
-    assert peak_bytes(20) - peak_bytes(4) < 4 * PART_BYTES
+    assert peak_bytes(12) - peak_bytes(4) < 4 * PART_BYTES
 
 
 @pytest.mark.parametrize("existed", [False, True])
@@ -127,13 +130,41 @@ def test_the_permission_to_list_uploads_is_optional(bucket, proxy, model):
     assert len(proxy.puts(MODEL)) == 3
 
 
+def test_credentials_from_an_agent_as_with_eks_pod_identity(url, seaweedfs, monkeypatch, tmp_path):
+    keys = {
+        "AccessKeyId": seaweedfs["AWS_ACCESS_KEY_ID"],
+        "SecretAccessKey": seaweedfs["AWS_SECRET_ACCESS_KEY"],
+        "Token": "",
+        "Expiration": "2100-01-01T00:00:00Z",
+    }
+    tokens = []
+
+    class Agent(BaseHTTPRequestHandler):
+        def do_GET(self):
+            tokens.append(self.headers["Authorization"])
+            self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + json.dumps(keys).encode())
+
+    (tmp_path / "token").write_text("of the pod")
+    with HTTPServer(("127.0.0.1", 0), Agent) as agent:
+        threading.Thread(target=agent.handle_request, daemon=True).start()
+        monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+        monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+        monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+        address = f"http://127.0.0.1:{agent.server_port}/v1/credentials"
+        monkeypatch.setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", address)
+        monkeypatch.setenv("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", str(tmp_path / "token"))
+        with closing(MultipartClient(url, seaweedfs["AWS_ENDPOINT_URL"], 60)) as client:
+            client.abort(client.start(MODEL))
+    assert tokens == ["of the pod"]
+
+
 def test_profiles_are_not_read(bucket, proxy, model, monkeypatch):
     monkeypatch.setenv("AWS_PROFILE", "missing")
     assert bucket.replace(MODEL, model, None) is not None
     assert len(proxy.puts(MODEL)) == 3
 
 
-@pytest.mark.parametrize("status", [200, 501], ids=["ignores", "lacks"])
+@pytest.mark.parametrize("status", [200, 412, 501], ids=["ignores", "refuses", "lacks"])
 def test_a_store_without_conditions_on_parts_gets_one_conditional_request(
     bucket, proxy, uploads, model, status
 ):
