@@ -26,7 +26,9 @@ from typing import TYPE_CHECKING, NamedTuple
 from fedcore.shipping.errors import ProjectError
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+
+    _SizeCheck = Callable[[Mapping[str, int]], None]
 
 MAX_BYTES = 2**20
 """Maximum size of an archive. The cluster's database stores it, and is not made for more."""
@@ -167,9 +169,15 @@ def pack_files(
 
 
 def read_archive(
-    data: bytes, sha256: str | None = None, max_bytes: int = MAX_BYTES
+    data: bytes,
+    sha256: str | None = None,
+    max_bytes: int = MAX_BYTES,
+    check_sizes: _SizeCheck = lambda _: None,
 ) -> dict[str, ArchivedFile]:
     """Verify an untrusted archive in memory, and return its files by their relative paths.
+
+    ``check_sizes`` gets the size of each file by its path, before any is copied. It may raise
+    `ProjectError`.
 
     Raises
     ------
@@ -187,7 +195,7 @@ def read_archive(
                 "submit it again"
             )
     try:
-        return _read_tar(_decompress(data))
+        return _read_tar(_decompress(data), check_sizes)
     except _DECODING_ERRORS as error:
         raise ProjectError(f"the archive is damaged: {error}") from error
 
@@ -204,7 +212,7 @@ def _decompress(data: bytes) -> bytes:
         return compressed.read(size_bytes)
 
 
-def _read_tar(tar_bytes: bytes) -> dict[str, ArchivedFile]:
+def _read_tar(tar_bytes: bytes, check_sizes: _SizeCheck) -> dict[str, ArchivedFile]:
     """Check all headers of a tar file, and only then copy its files out."""
     with tarfile.open(fileobj=io.BytesIO(tar_bytes), mode="r:") as tar:
         members = _list_members(tar)
@@ -213,6 +221,7 @@ def _read_tar(tar_bytes: bytes) -> dict[str, ArchivedFile]:
             raise ProjectError("the archive is damaged: it has data after its last file")
         names = [PurePosixPath(member.name).as_posix() for member in members]
         _check_distinct(names)
+        check_sizes({name: member.size for name, member in zip(names, members, strict=True)})
 
         files = {}
         for name, member in zip(names, members, strict=True):

@@ -27,7 +27,7 @@ from fedcore_studies.federation.offers import MAX_RESULTS_BYTES, is_result_name
 from fedcore_studies.federation.site.worker_policy import WORKER_FIELDS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
     from fedcore._util.files.guarded_path import GuardedPath
     from fedcore_studies.federation.site.policy_datasets import SiteDataset
@@ -147,16 +147,20 @@ def store_results(folder: GuardedPath, archive: bytes) -> None:
 
     Raise `ProjectError` if they are invalid or exceed the job's limit, or OSError.
     """
-    files = read_archive(archive, None, MAX_RESULTS_BYTES)
-    for name in files:
-        if not is_result_name(name):
-            raise ProjectError(f"{name} is not the name of a result")
-    sizes = [len(file.content) for file in files.values()] + _list_earlier_sizes(folder)
-    if sum(size + _BLOCK_BYTES for size in sizes) > MAX_STORED_RESULTS_BYTES:
-        raise ProjectError(
-            f"this job's results exceed {MAX_STORED_RESULTS_BYTES // 2**20} MiB; move some out of "
-            f"{folder / EARLIER}"
-        )
+    earlier_sizes = _list_earlier_sizes(folder)
+
+    def check_sizes(sizes: Mapping[str, int]) -> None:
+        for name in sizes:
+            if not is_result_name(name):
+                raise ProjectError(f"{name} is not the name of a result")
+        stored_bytes = sum(size + _BLOCK_BYTES for size in [*sizes.values(), *earlier_sizes])
+        if stored_bytes > MAX_STORED_RESULTS_BYTES:
+            raise ProjectError(
+                f"this job's results exceed {MAX_STORED_RESULTS_BYTES // 2**20} MiB; move some out "
+                f"of {folder / EARLIER}"
+            )
+
+    files = read_archive(archive, None, MAX_RESULTS_BYTES, check_sizes)
 
     staging = folder / f".{RESULTS}"
     staging.discard()
