@@ -7,6 +7,7 @@ from bench.disks.commands import app as disks
 from bench.evaluation.commands import app as evaluation
 from bench.experiments.commands import app as experiments
 from bench.federation.commands import app as federation
+from bench.limits.commands import app as limits
 from bench.memory.commands import app as memory
 from bench.network.commands import app as network
 from bench.outages.commands import app as outages
@@ -23,6 +24,7 @@ _PANELS = {
     "Network": network,
     "Disks": disks,
     "Memory": memory,
+    "Limits on input": limits,
     "Privacy": privacy,
     "Simulation": simulation,
     "Evaluation": evaluation,

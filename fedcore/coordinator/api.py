@@ -372,7 +372,8 @@ class Api:
             if size > INLINE_LIMIT_BYTES:
                 raise RpcFaultError(
                     FaultCode.TOO_LARGE,
-                    f"version {version} has {size} bytes; download it from /v1/weights/{version}",
+                    f"version {version} has {size} bytes, and a response at most "
+                    f"{INLINE_LIMIT_BYTES}; download it from /v1/weights/{version}",
                 )
             body = path.read_bytes()
         except FileNotFoundError:

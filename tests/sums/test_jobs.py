@@ -311,6 +311,11 @@ def test_a_job_that_trains_names_the_sums_of_its_start_file(run):
     assert not describe_inherited(run(make_two_sums, start_file=first.file, **role))
 
 
+def test_a_job_may_make_only_so_many_sums(run):
+    record = run(lambda _: [fedcore.sum_across_sites(f"sum-{number}", 1) for number in range(33)])
+    assert "a job may make at most 32 sums" in record.message
+
+
 def test_a_sum_can_be_renewed_week_after_week(run, monkeypatch):
     monkeypatch.setattr(feature, "MAX_SUMS", 2)
     start_file = None

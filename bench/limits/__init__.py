@@ -1,0 +1,1 @@
+"""What it costs to refuse an input that exceeds a limit."""
