@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from fedcore.jobs.errors import INTERRUPTED, JobError
 from fedcore.jobs.follow import describe_unaffected, final_message, follow
 from fedcore.jobs.messenger import TerminalMessenger
+from fedcore.protocol.format_number import StoredFormatError
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import STATE
 from fedcore.reporting.shared_phrases import describe_phase
@@ -79,7 +80,7 @@ def print_jobs(jobs: Sequence[JobHandle]) -> None:
     for job in jobs:
         try:
             rows.append(_describe_job(job.name, job.summary()))
-        except JobError as error:  # a damaged job must not hide the others
+        except (JobError, StoredFormatError) as error:  # one job must not hide the others
             print(f"warning: {error}", file=sys.stderr)
     if rows:
         print(align([("JOB", "STATE", "ROUNDS", "METRIC", "BEST", "TIME", "NOTE"), *rows]))

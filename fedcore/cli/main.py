@@ -15,6 +15,7 @@ from fedcore.cli.error_output import fail
 from fedcore.cli.hints import HintingGroup
 from fedcore.extension import find_extension
 from fedcore.jobs.errors import JobError
+from fedcore.protocol.format_number import StoredFormatError
 from fedcore.version import build_version
 
 if TYPE_CHECKING:
@@ -140,7 +141,10 @@ def start(program: typer.Typer) -> None:
     for stream in (sys.stdout, sys.stderr):
         if hasattr(stream, "reconfigure"):
             stream.reconfigure(errors="replace")  # the terminal may not be able to print ● and ✔
-    program(prog_name=program.info.name)
+    try:
+        program(prog_name=program.info.name)
+    except StoredFormatError as error:  # any command may come across something that is stored
+        sys.exit(fail(error))
 
 
 def __getattr__(name: str) -> typer.Typer:

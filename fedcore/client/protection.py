@@ -27,7 +27,7 @@ class Protection:
     codec: Codec | None = None
     """If set, this codec replaces the job's."""
 
-    def offer_total(self, addend: Addend) -> SumAnswer:
+    def offer_total(self, name: str, addend: Addend) -> SumAnswer:
         """Keep the values of a sum across sites, and offer keys. Only for `hides_metrics`."""
         raise NotImplementedError
 

@@ -14,6 +14,7 @@ from fedcore._util.files.lock import lock_file
 from fedcore._util.process.log import log_event
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ASKED_TO_STOP, ExitReason, ExitStatus
+from fedcore.client.formats.migration import check_state_format
 from fedcore.protocol.auth.tokens import new_key, read_or_create_seed
 from fedcore.tasks.context import temporary_state_dir
 from fedcore.tasks.seeds import SeedSecret
@@ -94,6 +95,7 @@ def seed_secret(options: WorkerOptions, *, private: bool = False) -> SeedSecret:
         path = seed_file(options)
         if path is None:
             return _secret_of_process()
+        check_state_format(path.parent)  # the secret may be needed before the job is known
         try:
             return read_or_create_seed(path)
         except ValueError as error:

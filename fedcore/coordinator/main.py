@@ -16,8 +16,10 @@ from fedcore.coordinator.errors import StartupError, UnwritableError
 from fedcore.coordinator.input_files import read_certificate
 from fedcore.coordinator.serving import Coordinator
 from fedcore.http_server.limits import raise_file_limit
+from fedcore.protocol.format_number import StoredFormatError
 from fedcore.protocol.progress_response import BUCKET_UNAVAILABLE
 from fedcore.protocol.reasons import PREFIX_IN_USE, EndReason
+from fedcore.runs.formats.migration import check_format
 from fedcore.runs.locks import RunDirectoryLockedError, lock_run_dir
 from fedcore.runs.object_storage.errors import (
     BucketError,
@@ -60,7 +62,10 @@ def run(options: CoordinatorOptions, make_sites: MakeSiteService) -> int:
 
     try:
         options.run_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+        check_format(options.run_dir)
         lock = lock_run_dir(options.run_dir)
+    except StoredFormatError as error:
+        return _refuse(options, _Refusal(str(error)))
     except RunDirectoryLockedError as error:
         message = f"{error} (RunDirectoryLocked); choose another --run-dir"
         return _refuse(options, _Refusal(message, "RunDirectoryLocked"))
@@ -70,7 +75,13 @@ def run(options: CoordinatorOptions, make_sites: MakeSiteService) -> int:
 
     try:
         return _coordinate(Coordinator(options, make_sites, certificate))
-    except (InvalidJobError, StartupError, UnwritableError, BucketError) as error:
+    except (
+        InvalidJobError,
+        StartupError,
+        UnwritableError,
+        BucketError,
+        StoredFormatError,
+    ) as error:
         return _refuse(options, _refusal_for(error))
     finally:
         os.close(lock)

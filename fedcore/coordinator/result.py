@@ -16,6 +16,7 @@ from fedcore.runs.continuation import find_resumption
 from fedcore.runs.directory import write_json
 from fedcore.runs.event_log import EventLog
 from fedcore.runs.event_reader import read_events
+from fedcore.runs.formats.migration import migrate_run
 from fedcore.runs.model_files import publish_best_version, publish_newest_version
 from fedcore.runs.summary import End, summarize
 from fedcore.runs.trackers import Trackers
@@ -152,6 +153,7 @@ def repeat_end(end: RunFinished, run_dir: Path, termination_file: Path, note: st
     supervisor starts another one. That one writes the missing files and exits with the same code.
     """
     reason = EndReason(end.reason)
+    migrate_run(run_dir)
     with closing(EventLog(run_dir)) as event_log:
         log_event("end_repeated", phase=str(end.phase), reason=str(reason), message=note or None)
         ResultWriter(run_dir, event_log, termination_file).write(

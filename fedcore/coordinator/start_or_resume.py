@@ -39,6 +39,7 @@ from fedcore.protocol.run_files import EVENTS, LEDGER, RESULTS, SPOOL, START_MOD
 from fedcore.runs.continuation import RunMismatchError, check_same_job, check_same_run, reopen_run
 from fedcore.runs.event_log import EventLog
 from fedcore.runs.event_reader import count_continuations, read_end, read_events, read_run_id
+from fedcore.runs.formats.migration import migrate_run
 from fedcore.runs.state import RunState
 from fedcore.runs.stored_job import store_job
 from fedcore.runs.trackers import RunInfo
@@ -158,6 +159,7 @@ class RunOpener:
 
     def open_for_delivery(self, trackers: Trackers) -> OpenedRun:
         """Open a run that has succeeded, without changing its end, to serve its results."""
+        migrate_run(self._run_dir)
         versions = self._storage.checkpoints(self._job.spec.coordinator.checkpoint.keep)
         final = versions.newest()
         _require_same_run(self._run_dir, final)
@@ -199,7 +201,8 @@ class RunOpener:
         spec = self._job.spec
         scheme = choose_scheme(spec)
 
-        # Read the checkpoint or the start file first: if that fails, nothing has changed yet.
+        # Read the checkpoint or the start file first: if that fails, the run is still as it was.
+        migrate_run(self._run_dir)
         keep = spec.coordinator.checkpoint.keep
         versions = self._storage.checkpoints(keep, with_sha256=scheme.needs_sha256)
         resumed = versions.newest()

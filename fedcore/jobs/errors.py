@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from fedcore.protocol.format_number import StoredFormatError
+
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
@@ -42,5 +44,5 @@ def as_job_error() -> Iterator[None]:
         yield
     except BrokenPipeError:  # the reader of the output has gone, as `head` does
         raise
-    except (ValueError, OSError) as error:
+    except (ValueError, OSError, StoredFormatError) as error:
         raise JobError(str(error)) from None

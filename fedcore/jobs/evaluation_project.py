@@ -18,11 +18,12 @@ from fedcore.jobs.local.runs import find_model, find_or_copy_run
 from fedcore.jobs.preparation import find_data_files
 from fedcore.protocol.run_files import HUB_ARCHIVE, JOB, MODEL
 from fedcore.protocol.strategy import FLOWER_ENTRYPOINTS
+from fedcore.runs.stored_job import load_stored_job
 from fedcore.shipping.archive import unpack
 from fedcore.shipping.errors import ProjectError
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.field_types import MAX_JOB_NAME_LENGTH
-from fedcore.spec.loading import InvalidJobError, dump_yaml, load_job
+from fedcore.spec.loading import InvalidJobError, dump_yaml
 from fedcore.spec.sections.study import STUDY_FILE
 
 if TYPE_CHECKING:
@@ -83,7 +84,7 @@ def evaluation_project(
         try:
             run_dir = find_or_copy_run(run, messenger)
             model = find_model(run_dir, best=best)
-            job = load_job(run_dir / JOB)
+            job = load_stored_job(run_dir)
             model_path = MODEL if ships else str(model.absolute())
             data = evaluation_job(job, model_path, hash_file(model), ships=ships)
             warnings = []

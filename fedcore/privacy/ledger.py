@@ -5,6 +5,9 @@ It has one JSON line for each round of private training or evaluation on the dat
 Training is charged before it starts, so a crash still spends the budget. Reading, checking and
 charging happen under one lock, so two jobs cannot both spend the remaining budget. Each line has a
 checksum, so that a damaged digit cannot lower what is spent.
+
+Processes of several versions may share a ledger, so each line has its own format, and none is ever
+rewritten. A line of a later format states it under the key ``format``.
 """
 
 from __future__ import annotations
@@ -32,6 +35,8 @@ _LOCK_SECONDS = 300.0
 """Lock timeout. Each worker holds the lock while it computes an epsilon, which takes up to a few
 seconds."""
 
+LEDGER_FORMAT = 1
+"""Raise it with any change of what a line stores."""
 _LINE_START = b'{"sampling_rate":'
 
 
@@ -57,6 +62,10 @@ class Charge(GaussianSteps):
     def is_training(self) -> bool:
         """Whether it is for a round of training, and not for an evaluation."""
         return self.model is None
+
+
+class _UnknownFormatError(Exception):
+    """An intact line has the format that is the argument."""
 
 
 class Ledger:
@@ -127,6 +136,11 @@ def _parse(path: Path | GuardedPath, content: bytes) -> tuple[list[Charge], int]
             charges.append(_parse_line(line))
         except ValueError:
             raise _damaged_line(path, number) from None
+        except _UnknownFormatError as error:
+            raise AccountingError(
+                f"{path}:{number}: this line of the privacy ledger has format {error}, which this "
+                "FedCore cannot read. Nothing was changed. Use the FedCore that wrote it"
+            ) from None
     if not _is_truncated_charge(unterminated):
         raise _damaged_line(path, len(lines) + 1)
     return charges, len(content) - len(unterminated)
@@ -152,6 +166,9 @@ def _damaged_line(path: Path | GuardedPath, number: int) -> AccountingError:
 @lru_cache(maxsize=4096)  # the whole ledger is read for each round
 def _parse_line(line: bytes) -> Charge:
     fields = load_checked(line)
+    stated_format = fields.pop("format", LEDGER_FORMAT)
+    if stated_format != LEDGER_FORMAT:
+        raise _UnknownFormatError(stated_format)
     if not fields.keys() <= Charge.model_fields.keys():
         raise ValueError("unknown key")
     return Charge.model_validate(fields)

@@ -1,5 +1,8 @@
 """The names of the files and folders in a run directory. See docs/reference/run-directory.md."""
 
+RUN_FORMAT = 3
+"""Raise it with any change of what a run directory stores; see `fedcore.runs.formats`."""
+
 JOB = "job.yaml"
 JOB_INPUT = "job-input.json"
 """Input for a running coordinator: the spec, workers that will not return, and a request to end the
@@ -15,6 +18,8 @@ CLIENTS = "clients.csv"
 SUMMARY = "summary.json"
 MODEL = "model.safetensors"
 BEST_MODEL = "best.safetensors"
+ENDED = "ended"
+"""Folder for the models with which a run had ended before it was continued."""
 START_MODEL = "start.safetensors"
 """Copy of the model that the run has started from, if that is from a URL or an earlier job."""
 VERSIONS = "versions"

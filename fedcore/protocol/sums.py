@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Self
 
 from pydantic import Field, TypeAdapter, model_validator
 
+from fedcore.protocol.format_1 import upgrade_totals
 from fedcore.protocol.messages import SumAnswer, SumOrder  # noqa: TC001 - pydantic reads the annotations
 from fedcore.protocol.wire import Message
 
@@ -128,7 +129,7 @@ def dump_totals(totals: Iterable[Total]) -> str:
 
 def parse_totals(text: str | None) -> dict[str, Total]:
     """Undo `dump_totals`, and return the totals by name. Raise ValueError."""
-    totals = _TOTALS.validate_json(text) if text else []
+    totals = _TOTALS.validate_json(upgrade_totals(text)) if text else []
     return {total.layout.name: total for total in totals}
 
 

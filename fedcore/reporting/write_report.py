@@ -188,10 +188,11 @@ def _write_plots(folder: Path, pictures: Mapping[str, Mapping[str, bytes]]) -> N
 
 def read_spec(run_dir: Path) -> Spec | None:
     """Return the spec of a run, or None if its job file cannot be loaded."""
-    from fedcore.spec.loading import InvalidJobError, load_job
+    from fedcore.runs.stored_job import load_stored_job
+    from fedcore.spec.loading import InvalidJobError
 
     try:
-        return load_job(run_dir / JOB).spec
+        return load_stored_job(run_dir).spec
     except InvalidJobError:
         return None
 

@@ -27,9 +27,11 @@ from fedcore.protocol.run_files import (
 )
 from fedcore.protocol.strategy import NOTES
 from fedcore.runs.event_reader import count_continuations, read_end, read_event, read_events
-from fedcore.runs.model_files import read_checkpoint_state
+from fedcore.runs.formats.migration import check_format, migrate_run
+from fedcore.runs.model_files import keep_ended_models, read_checkpoint_state
+from fedcore.runs.stored_job import load_stored_job
 from fedcore.spec.immutability import DEFINING_PARTS, FIXED_EVALUATION
-from fedcore.spec.loading import InvalidJobError, load_job
+from fedcore.spec.loading import InvalidJobError
 from fedcore.spec.sections.task import CHANGEABLE_TASK_FIELDS
 from fedcore.spec.status import Resumption
 from fedcore.version import build_version
@@ -120,7 +122,10 @@ def check_same_run(job: FederatedJob, path: Path) -> None:
     ------
     RunMismatchError
         The job cannot be run there.
+    StoredFormatError
+        The run's format is unknown.
     """
+    check_format(path)
     end = read_end(path)
     if end is None and not (path / JOB).exists():
         return
@@ -172,7 +177,7 @@ def find_resumption(path: Path) -> Resumption:
     if end is None or end.phase is not Phase.SUCCEEDED:
         return Resumption(reason="Possible")
     try:
-        spec = load_job(path / JOB).spec
+        spec = load_stored_job(path).spec
     except InvalidJobError:
         return Resumption(reason="Impossible", message=f"its {JOB} cannot be read")
 
@@ -206,7 +211,7 @@ def check_same_job(job: FederatedJob, path: Path) -> FederatedJob:
         It belongs to another job, or its job file cannot be read.
     """
     try:
-        before = load_job(path / JOB)
+        before = load_stored_job(path)
     except InvalidJobError as error:
         # If another version of FedCore wrote the run, that is the likely cause, so name the
         # version.
@@ -268,11 +273,16 @@ def reopen_run(run_dir: Path, continuations: int = 0) -> None:
     The caller holds the directory's lock. ``continuations`` is the number of times that the user
     has asked to continue the job. A run without an end is left as it is, unless that number is
     higher than the one in its log.
+
+    In any case, the directory gets the newest format; see `migrate_run` for the errors.
     """
+    migrate_run(run_dir)
     end = read_end(run_dir)
     logged_continuations = count_continuations(run_dir)
     if end is None and continuations <= logged_continuations:
         return
+    if end is not None:
+        keep_ended_models(run_dir)
     # `resume` numbers the starts of the coordinator. Sites compare this number, so it must not
     # decrease when the end of the log is cut off.
     resume = max((event.resume for event in read_events(run_dir / EVENTS)), default=0)

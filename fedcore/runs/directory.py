@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.lock import lock_file
 from fedcore._util.files.sync import write_atomically
+from fedcore.protocol.format_number import StoredFormatError
 from fedcore.protocol.run_files import (
     EVENTS,
     JOB,
@@ -19,6 +20,7 @@ from fedcore.protocol.run_files import (
 )
 from fedcore.runs.continuation import RunMismatchError, check_same_run, reopen_run
 from fedcore.runs.event_reader import read_events, read_run_id
+from fedcore.runs.formats.migration import check_format
 from fedcore.runs.locks import (
     COORDINATOR_LOCK,
     RUNNER_LOCK,
@@ -89,6 +91,7 @@ def open_run_directory(
     path = path.absolute()
     try:
         with ExitStack() as on_failure:
+            check_format(path)  # before a lock file is created
             lock = _create_and_lock(path)
             on_failure.callback(os.close, lock)
             _wait_for_orphaned_coordinator(path)
@@ -101,7 +104,7 @@ def open_run_directory(
             name_process(path, RUNNER_LOCK)  # writes this process's ID into the lock file
             # All steps have succeeded, so cancel the cleanup and keep the lock.
             on_failure.pop_all()
-    except (RunDirectoryLockedError, RunMismatchError) as error:
+    except (RunDirectoryLockedError, RunMismatchError, StoredFormatError) as error:
         raise RunDirectoryError(str(error)) from None
     except OSError as error:
         raise RunDirectoryError(

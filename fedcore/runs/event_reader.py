@@ -21,6 +21,7 @@ from fedcore.protocol.run_files import (
     EVENTS,
     SUMMARY,
 )
+from fedcore.runs.formats.migration import find_line_upgrade
 from fedcore.runs.state import RunState
 
 if TYPE_CHECKING:
@@ -46,7 +47,8 @@ def read_events(
 ) -> Iterator[Event]:
     """Yield the events of an events.jsonl, without incomplete or damaged lines.
 
-    A missing file has no events.
+    A missing file has no events. Those of an earlier format are converted, and an unknown one
+    raises `StoredFormatError`.
 
     With ``kinds``, only events of those classes are read, which is much faster. With
     ``size_bytes``, only that many bytes at the start of the file are read.
@@ -57,16 +59,18 @@ def read_events(
     quoted_names = [f'"{kind.model_fields["event"].default}"' for kind in kinds]
     name_pattern = re.compile("|".join(quoted_names).encode())
     accepted_kinds = kinds or (Event,)
+    upgrade = find_line_upgrade(path.parent)
     try:
         file = path.open("rb")
     except FileNotFoundError:
         return
     with file:
         position = 0
-        for line in file:
-            position += len(line)
+        for stored_line in file:
+            position += len(stored_line)
             if size_bytes is not None and position > size_bytes:
                 return
+            line = upgrade(stored_line)
             if not name_pattern.search(line):
                 continue
             event = read_event(line)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from fedcore._util.files.sync import sync_file
 from fedcore.protocol.run_files import EVENTS
 from fedcore.runs.event_reader import read_event
+from fedcore.runs.formats.migration import find_line_upgrade
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -39,9 +40,10 @@ class EventTail:
         except FileNotFoundError:
             return
         with file:
+            upgrade = find_line_upgrade(self._path.parent)
             last_returned = self._rewind_if_replaced(file)
             for line in self._take_lines(file):
-                event = read_event(line)
+                event = read_event(upgrade(line))
                 if event is None:
                     continue
                 # A replaced log is read from its start, so skip what the caller has already got.

@@ -10,10 +10,11 @@ import fcntl
 import filecmp
 import os
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import count
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.checksums import checksum_file, load_checked
-from fedcore._util.files.sync import copy_atomically, link_or_copy, write_atomically
+from fedcore._util.files.sync import copy_atomically, link_or_copy, sync_directory, write_atomically
 from fedcore.aggregation.tensors.errors import InvalidHeaderError
 from fedcore.aggregation.tensors.request import REQUEST, model_file
 from fedcore.aggregation.tensors.safetensors_header import (
@@ -26,6 +27,7 @@ from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.protocol.events import PrivacyAccounted
 from fedcore.protocol.run_files import (
     BEST_MODEL,
+    ENDED,
     EVENTS,
     MODEL,
     RETAINED,
@@ -84,6 +86,35 @@ def publish_models_so_far(run_dir: Path) -> None:
                     raise
             else:
                 return
+
+
+def keep_ended_models(run_dir: Path) -> None:
+    """Keep the final and the best model of a run that has ended, before it goes on without them."""
+    summary = summarize(read_events(run_dir / EVENTS), run_dir=run_dir)
+    with _publishing(run_dir):
+        # The coordinator may have been killed between its end and publishing them.
+        _publish_newest(run_dir)
+        _publish_best(run_dir, summary)
+        _keep(run_dir / MODEL, summary.rounds_completed)
+        if summary.best is not None:
+            _keep(run_dir / BEST_MODEL, summary.best.round)
+
+
+def _keep(model: Path, round_number: int) -> None:
+    """Link a published model into `ENDED`, unless it is untrained or is there already."""
+    if round_number == 0 or not model.exists():
+        return
+    folder = model.with_name(ENDED)
+    folder.mkdir(exist_ok=True)
+    kept = folder / f"round-{round_number}.safetensors"
+    # After a rollback, a run can end with another model in the same round.
+    for repeat in count(2):
+        if not kept.exists() or filecmp.cmp(model, kept, shallow=False):
+            break
+        kept = folder / f"round-{round_number}-{repeat}.safetensors"
+    link_or_copy(model, kept)
+    sync_directory(folder)
+    sync_directory(folder.parent)
 
 
 @contextmanager

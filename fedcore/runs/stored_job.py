@@ -12,7 +12,8 @@ from xxhash import xxh3_64_hexdigest
 from fedcore._util.files.sync import write_atomically
 from fedcore.protocol.run_files import JOB
 from fedcore.runs.event_reader import read_run_id
-from fedcore.spec.loading import dump_job
+from fedcore.runs.formats.migration import read_run_file
+from fedcore.spec.loading import dump_job, load_job
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -26,10 +27,19 @@ def store_job(run_dir: Path, job: FederatedJob, run_id: str) -> None:
     write_atomically(run_dir / JOB, _first_line(body, run_id) + b"\n" + body)
 
 
+def load_stored_job(run_dir: Path) -> FederatedJob:
+    """Return the job with which a run was last started, or raise `InvalidJobError`."""
+    try:
+        text = read_run_file(run_dir, JOB).decode()
+    except (OSError, UnicodeDecodeError):
+        text = None  # the loader says what is wrong with the file
+    return load_job(run_dir / JOB, text=text)
+
+
 def has_intact_job(run_dir: Path) -> bool:
     """Return whether a run's job is as `store_job` has written it for this run."""
     try:
-        first_line, _, body = (run_dir / JOB).read_bytes().partition(b"\n")
+        first_line, _, body = read_run_file(run_dir, JOB).partition(b"\n")
     except OSError:
         return False
     # The first coordinator may have stopped before it stored or logged the ID.

@@ -22,7 +22,7 @@ from fedcore.protocol.reasons import (
     Phase,
     Uncompressed,
 )
-from fedcore.protocol.run_files import worker_name
+from fedcore.protocol.run_files import RUN_FORMAT, worker_name
 from fedcore.protocol.start_model import ModelOrigin  # noqa: TC001 - pydantic reads the annotations
 from fedcore.runs.degradation import Degradation, find_degradation
 from fedcore.runs.state import RunState
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
 
     from fedcore.protocol.events import Event, VersionEvaluated
 
-_SCHEMA = 1
 _MIN_SAVED_SHARE = 0.3
 _MIN_SAVED_SECONDS = 10.0
 """Below either, the policy ``balanced`` is not worth recommending."""
@@ -249,7 +248,7 @@ class RunSummary(_SummaryModel):
 
     def to_json(self) -> dict[str, Any]:
         """Return the content of summary.json."""
-        return {"schema": _SCHEMA, **self.model_dump(mode="json", exclude_unset=True)}
+        return {"schema": RUN_FORMAT, **self.model_dump(mode="json", exclude_unset=True)}
 
 
 def summarize(

@@ -14,6 +14,7 @@ import cryptography.hazmat.primitives.hashes  # noqa: F401 - for secure aggregat
 import psutil  # noqa: F401 - for a simulation
 
 from fedcore.client.errors import WorkerExitError
+from fedcore.client.formats.migration import migrate_state
 from fedcore.client.lifecycle import Client, UploadSettings
 from fedcore.client.other_runs import switch_to_run
 from fedcore.client.protection import Protection
@@ -136,6 +137,7 @@ def assemble(
 ) -> WorkerAssembly:
     """Create the task and the other parts for a job whose terms have passed `check_welcome`."""
     upload = UploadSettings.of_job(welcome, options.clip_norm, gate.as_reported)
+    migrate_state(options.state_dir, welcome.run_id)
     # Only a simulation has terms for summing the updates of several clients.
     if welcome.client_sums is not None:
         return _assemble_simulation(create_task, welcome, options, upload)

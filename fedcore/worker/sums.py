@@ -138,7 +138,7 @@ class WorkerSums:
         basis = hash_basis(layout, self._totals.values())
         addend = self._gate.admit_sum(layout, values, Addend(pack_values(values), basis))
         if self._protection.hides_metrics:
-            offer = self._protection.offer_total(addend)
+            offer = self._protection.offer_total(layout.name, addend)
             return TotalRequest(layout=layout, attempt=attempt, sum=offer)
         return TotalRequest(
             layout=layout, attempt=attempt, values=base64.b64encode(addend.packed).decode()

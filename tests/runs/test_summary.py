@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from fedcore.protocol.reasons import EndReason, Phase
+from fedcore.protocol.run_files import RUN_FORMAT
 from fedcore.runs.caveats import describe_caveats
 from fedcore.runs.state import RunState
 from fedcore.runs.summary import End, RunSummary, summarize, summarize_state
@@ -15,7 +16,7 @@ from support.events import make_event
 
 def test_a_finished_run(two_rounds):
     assert summarize(two_rounds, run_dir=Path("/runs/a")).to_json() == {
-        "schema": 1,
+        "schema": RUN_FORMAT,
         "job": "mnist",
         "aggregation": "fedavg",
         "run_id": "r1",

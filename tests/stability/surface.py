@@ -11,7 +11,6 @@ from importlib import import_module
 from pathlib import Path
 
 from fedcore.coordinator.metrics.catalogue import CATALOGUE as COORDINATOR_METRICS
-from fedcore.coordinator.storage import checkpoints
 from fedcore.protocol import run_files
 from fedcore.protocol.messages import PROTOCOL
 from fedcore.protocol.progress_response import Progress
@@ -58,7 +57,7 @@ def current_surface():
         "end reasons": {str(reason): f"exit code {code}" for reason, code in EXIT_CODE.items()},
         "pods": dict(_pods()),
         "metrics": dict(_metrics()),
-        "formats": {"protocol": PROTOCOL, "checkpoint": str(checkpoints._SCHEMA)},
+        "formats": {"protocol": PROTOCOL},
         "run directory": dict(_run_directory()),
         "python": dict(_python()),
     }

@@ -45,10 +45,7 @@ def test_a_folder_that_cannot_be_used_ends_the_worker(server, start, tmp_path):
     (tmp_path / "file").touch()
     status = start(server.url, state_dir=tmp_path / "file").end()
     assert (status.reason, status.exit_code) == (ExitReason.INVALID, 2)
-    assert (
-        status.message
-        == f"--state-dir: cannot use {tmp_path / 'file' / 'worker-0'}: Not a directory"
-    )
+    assert status.message == f"--state-dir: cannot use {tmp_path / 'file'}: File exists"
 
 
 @pytest.mark.slow

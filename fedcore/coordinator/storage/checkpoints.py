@@ -7,8 +7,7 @@ An aggregation algorithm with state, such as a server optimizer, has a third fil
 All files of a version are written under temporary names and synced, then renamed, the JSON file
 last. So a JSON file always belongs to a complete version; what a crash leaves behind is removed at
 the next start. Each file has a checksum, and damaged versions are moved to ``versions/damaged/``.
-If there are versions but none is readable, or one has another format, nothing is changed and the
-coordinator does not start.
+If there are versions but none is readable, nothing is changed and the coordinator does not start.
 
 The newest version is replaced if the job's code has changed. If a crash interrupts those renames,
 the next start completes them.
@@ -39,7 +38,7 @@ from fedcore.aggregation.tensors.model_file import CheckedLayout
 from fedcore.aggregation.tensors.safetensors_header import PREFIX_BYTES, Layout, header_size
 from fedcore.aggregation.tensors.validation import PIECE_BYTES
 from fedcore.coordinator.errors import StartupError
-from fedcore.protocol.run_files import RETAINED
+from fedcore.protocol.run_files import RETAINED, RUN_FORMAT
 from fedcore.runs.model_files import read_checkpoint_state
 from fedcore.version import build_version
 
@@ -59,8 +58,6 @@ AmendState: TypeAlias = "Callable[[Mapping[str, Any]], Mapping[str, Any]]"
 """A function that returns the state of the job, with what has come to light while the model was
 written."""
 
-_SCHEMA = 3
-"""Version of the format. A checkpoint of any other is refused."""
 _DAMAGED = "damaged"
 _NO_VERSION = -1
 _SYNC_BYTES = 32 * 2**20
@@ -164,12 +161,10 @@ class CheckpointStore:
         Raises
         ------
         StartupError
-            No version is readable, or one has another format. All files are kept.
+            No version is readable. All files are kept.
         """
         numbers = [int(path.stem) for path in self._folder.glob("*.json") if path.stem.isdigit()]
         numbers.sort(reverse=True)
-        for number in numbers:
-            _check_schema(self.path(number).with_suffix(".json"))
         for number in numbers:
             loaded = self._load(number)
             # A crash has interrupted the replacement of this version: complete it.
@@ -347,7 +342,7 @@ class CheckpointStore:
             checksum = model.digest.hexdigest()
             full_state = {
                 **final_state(),
-                "schema": _SCHEMA,
+                "schema": RUN_FORMAT,
                 "base": checksum,
                 "size_bytes": model.size_bytes,
                 "fedcore": build_version(),
@@ -574,21 +569,6 @@ def wait_all(futures: Iterable[Future[Any]]) -> None:
     for error in errors:
         if error is not None:
             raise error
-
-
-def _check_schema(state_path: Path) -> None:
-    """Raise StartupError if a checkpoint is intact, but has another format."""
-    try:
-        state = read_checkpoint_state(state_path)
-    except (FileNotFoundError, ValueError):
-        return  # damaged: an earlier version may still be readable
-    if state["schema"] != _SCHEMA:
-        raise StartupError(
-            f"{state_path} was written by FedCore {state['fedcore']} (checkpoint schema "
-            f"{state['schema']}); this one ({build_version()}) reads schema {_SCHEMA}. Nothing "
-            "was deleted. Resume the run with the former, or use another run directory to start "
-            "from round 1"
-        )
 
 
 def _load_file(path: Path, checksum: str) -> CheckedLayout:

@@ -13,7 +13,17 @@ from fedcore.jobs.kubernetes.claims import check_claim
 from fedcore.jobs.kubernetes.fetch import NEWEST_CHECKPOINT, READER_CONTAINER, fetch, reader_pod
 from fedcore.jobs.kubernetes.watcher import is_at_rest
 from fedcore.jobs.local.download import download, updating_copy
-from fedcore.protocol.run_files import BEST_MODEL, EVENTS, JOB, MODEL, RESULTS, SUMMARY, VERSIONS
+from fedcore.protocol.format_number import FORMAT_FILE
+from fedcore.protocol.run_files import (
+    BEST_MODEL,
+    ENDED,
+    EVENTS,
+    JOB,
+    MODEL,
+    RESULTS,
+    SUMMARY,
+    VERSIONS,
+)
 from fedcore.reporting.write_report import NoRunError, locked, rebuild
 from fedcore.runs.event_reader import read_events
 from fedcore.runs.locks import RunDirectoryLockedError
@@ -32,7 +42,7 @@ if TYPE_CHECKING:
     from fedcore.jobs.kubernetes.watcher import JobSource
     from fedcore.protocol.events import Event
 
-_RECORDS = (JOB, EVENTS, SUMMARY, RESULTS)
+_RECORDS = (FORMAT_FILE, JOB, EVENTS, SUMMARY, RESULTS)
 """All other files but the models are generated from these."""
 _ATTEMPTS = 3
 
@@ -66,7 +76,9 @@ def running_coordinator(snapshot: Snapshot) -> PodSummary | None:
 def fetch_events(source: JobSource, coordinator: PodSummary) -> Iterator[Event]:
     """Yield the events that a running coordinator has recorded."""
     with TemporaryDirectory() as folder:
-        fetch(source.kubectl, coordinator.name, coordinator.role, [EVENTS], Path(folder))
+        fetch(
+            source.kubectl, coordinator.name, coordinator.role, [FORMAT_FILE, EVENTS], Path(folder)
+        )
         yield from read_events(Path(folder, EVENTS))
 
 
@@ -112,8 +124,8 @@ def is_volume_free(snapshot: Snapshot) -> bool:
 
 
 def _fetch_run(fetch_files: Callable[[Sequence[str], Path], None], folder: Path) -> None:
-    """Fetch the records of a run, and its latest and its best model."""
-    fetch_files(_RECORDS, folder)
+    """Fetch the records of a run, its latest and its best model, and those of its earlier ends."""
+    fetch_files((*_RECORDS, ENDED), folder)
     # The summary is the last file that a run writes at its end.
     if (folder / SUMMARY).exists():
         fetch_files((MODEL, BEST_MODEL), folder)

@@ -23,13 +23,14 @@ from fedcore.reporting.shared_phrases import describe_progress
 from fedcore.reporting.views.durations import span
 from fedcore.reporting.views.explanations import AdvisedCommand, Remark, upper_first
 from fedcore.reporting.views.final_message import explain_end
-from fedcore.reporting.write_report import read_summary
+from fedcore.reporting.write_report import locked, read_summary
 from fedcore.runs.caveats import describe_caveats
 from fedcore.runs.event_reader import read_end
 from fedcore.runs.event_tail import EventTail
-from fedcore.runs.locks import find_process
-from fedcore.runs.stored_job import has_intact_job
-from fedcore.spec.loading import InvalidJobError, load_job
+from fedcore.runs.formats.migration import migrate_run
+from fedcore.runs.locks import RunDirectoryLockedError, find_process
+from fedcore.runs.stored_job import has_intact_job, load_stored_job
+from fedcore.spec.loading import InvalidJobError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -99,7 +100,7 @@ class LocalJob(DirectoryJob):
     def definition(self) -> FederatedJob:
         """Return the job with which the run was last started."""
         try:
-            return load_job(self._run_dir / JOB)
+            return load_stored_job(self._run_dir)
         except InvalidJobError as error:
             raise JobError(f"the job of {self.name} cannot be read: {error}") from None
 
@@ -174,6 +175,7 @@ class LocalJob(DirectoryJob):
         self._wait_until_inactive("try again later")  # it may be writing its report
         if not has_intact_job(self._run_dir):
             raise self._damage_error(JOB)
+        self._migrate()  # the stored job becomes the job file
 
         verb = "coordinator" if launch.has_remote_workers else "run"
         arguments = [verb, str(self._run_dir / JOB), f"--run-dir={self._run_dir}"]
@@ -192,6 +194,13 @@ class LocalJob(DirectoryJob):
         )
         if launch.has_remote_workers:
             self._messenger.say(f"note: {_START_WORKERS}")
+
+    def _migrate(self) -> None:
+        try:
+            with locked(self._run_dir):
+                migrate_run(self._run_dir)
+        except RunDirectoryLockedError as error:
+            raise JobError(str(error)) from None
 
     def _damage_error(self, name: str) -> JobError:
         return JobError(

@@ -17,6 +17,7 @@ from fedcore._util.files.checksums import dump_checked, load_checked
 from fedcore._util.files.sync import write_atomically
 from fedcore.jobs.errors import JobError
 from fedcore.protocol.run_files import COMMAND_LINE, EVENTS
+from fedcore.runs.formats.migration import read_run_file
 from fedcore.spec.loading import Problem
 from fedcore.supervision.processes import COMMAND
 
@@ -77,7 +78,7 @@ def save_launch(
 def read_launch(run_dir: Path) -> Launch | None:
     """Return how a run was started, or None if there is no intact record of that."""
     try:
-        return Launch(**load_checked((run_dir / COMMAND_LINE).read_bytes()))
+        return Launch(**load_checked(read_run_file(run_dir, COMMAND_LINE)))
     except (OSError, ValueError, TypeError):
         return None
 

@@ -12,6 +12,7 @@ from fedcore.jobs.local.download import S3, download, updating_copy
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import BEST_MODEL, EVENTS, HUB_JOBS, MODEL, SUMMARY
 from fedcore.reporting.write_report import NoRunError, check_run_dir, newest_run, read_summary
+from fedcore.runs.formats.migration import check_format
 from fedcore.runs.locks import find_process
 from fedcore.runs.model_files import check_published
 
@@ -64,7 +65,15 @@ def find_run(name: str, *, at_hub: bool = True) -> Path:
     ------
     NoRunError
         It does not exist, or is not a run directory.
+    StoredFormatError
+        Its format is unknown.
     """
+    run_dir = _locate_run(name, at_hub=at_hub)
+    check_format(run_dir)
+    return run_dir
+
+
+def _locate_run(name: str, *, at_hub: bool) -> Path:
     if name.startswith(S3):
         raise NoRunError(
             f"this command needs a run on this computer; for {name}, use `fedcore why` or "

@@ -26,6 +26,7 @@ from fedcore.jobs.python_api.submission import (
 )
 from fedcore.jobs.python_api.task_module import MODULE, STRATEGY_MODULE, task_module
 from fedcore.protocol.events import VersionEvaluated, current_time
+from fedcore.protocol.format_number import StoredFormatError
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import BEST_MODEL, MODEL, RESULTS
 from fedcore.reporting.views.choose_view import ViewOptions
@@ -60,7 +61,7 @@ def _as_run_error() -> Iterator[None]:
         # Here, an assignment comes from an argument, not from --set.
         problems = [problem.describe(override_prefix="") for problem in error.problems]
         raise RunError("\n".join(problems) or str(error)) from None
-    except (RunDirectoryError, ValueError) as error:
+    except (RunDirectoryError, StoredFormatError, ValueError) as error:
         raise RunError(str(error)) from None
 
 

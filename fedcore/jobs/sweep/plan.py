@@ -19,6 +19,7 @@ from fedcore.jobs.sweep.project_version import ProjectVersion
 from fedcore.jobs.sweep.settings import SETTINGS_FILE, check_run_count
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import SUMMARY
+from fedcore.runs.formats.migration import read_run_file
 from fedcore.runs.summary import RunSummary
 from fedcore.spec.field_types import MAX_SEED
 from fedcore.spec.loading import InvalidJobError
@@ -65,7 +66,7 @@ class SweepRun:
     def result(self) -> RunSummary | None:
         """Return the summary if the run has succeeded or failed, and otherwise None."""
         try:
-            summary = RunSummary.from_json(json.loads((self.directory / SUMMARY).read_bytes()))
+            summary = RunSummary.from_json(json.loads(read_run_file(self.directory, SUMMARY)))
         except (OSError, ValueError):
             return None
         is_final = summary.has_ended and summary.reason != EndReason.INTERRUPTED

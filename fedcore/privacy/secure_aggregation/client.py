@@ -24,6 +24,7 @@ from fedcore.privacy.secure_aggregation.errors import (
     Violation,
 )
 from fedcore.privacy.secure_aggregation.history import SumHistory
+from fedcore.privacy.secure_aggregation.history_format_1 import base_of_total
 from fedcore.privacy.secure_aggregation.member import Binning, Member, MemberState
 from fedcore.privacy.secure_aggregation.metrics import (
     FAILURE,
@@ -39,6 +40,7 @@ from fedcore.privacy.secure_aggregation.metrics import (
 from fedcore.privacy.secure_aggregation.trust import decide_trust, log_trust
 from fedcore.protocol.auth.keys import create_site_key, read_site_key
 from fedcore.protocol.cohort import SUM_FORMAT, SumContext, hash_share
+from fedcore.protocol.format_1 import downgrade_welcome
 from fedcore.protocol.messages import OrderKind, SumAnswer, SumStep, UpdateReport
 from fedcore.protocol.seeds import task_seed
 
@@ -135,10 +137,11 @@ class SecureAggregationClient(Protection):
 
     # -- a sum across sites ------------------------------------------------------------------------
 
-    def offer_total(self, addend: Addend) -> SumAnswer:
+    def offer_total(self, name: str, addend: Addend) -> SumAnswer:
         """Keep the values of a sum across sites, and return the offer of keys to mask them."""
         self._metrics = {TOTAL: addend}
         context = context_of_total(self._run, self._terms)
+        self._history.adopt(base_of_total(name), context.base, TOTAL)
         with _exit_on_violation():
             offer = self._member.offer(context, os.urandom(_ENTROPY_BYTES))
         return SumAnswer(offer=offer, metric_weights={TOTAL: 1})
@@ -421,7 +424,8 @@ def _open_history(options: WorkerOptions, welcome: Welcome, folder: Path) -> Sum
     if options.has_demands:
         welcome = welcome.model_copy(update={"run_id": ""})
     path = (options.site_dir or folder) / "sums.log"
-    return SumHistory(path, f"{welcome.signed_terms} {welcome.index}")
+    earlier_scope = f"{downgrade_welcome(welcome).signed_terms} {welcome.index}"
+    return SumHistory(path, f"{welcome.signed_terms} {welcome.index}", earlier_scope)
 
 
 def _name_metrics(

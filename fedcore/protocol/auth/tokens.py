@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 from fedcore._util.files.checksums import dump_checked, load_checked
 from fedcore._util.files.sync import sync_directory, sync_file
 from fedcore._util.text import count
+from fedcore.protocol.format_1 import upgrade_seed
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -103,7 +104,7 @@ def read_or_create_seed(path: Path) -> str:
     _create_folder_of(path)
     create_secret(path, dump_checked({"seed": new_key()}))
     try:
-        return str(load_checked(path.read_bytes())["seed"])
+        return str(load_checked(upgrade_seed(path.read_bytes()))["seed"])
     except OSError as error:
         raise ValueError(f"{path}: {error.strerror}") from None
     except ValueError:

@@ -10,8 +10,10 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.files.sync import link_or_copy
 from fedcore._util.process.log import log_event
+from fedcore.protocol.format_number import FORMAT_FILE
 from fedcore.protocol.run_files import (
     BEST_MODEL,
+    ENDED,
     EVENTS,
     FAILURE_LOGS,
     JOB,
@@ -23,6 +25,7 @@ from fedcore.protocol.run_files import (
 )
 from fedcore.runs.csv_files import rebuild_tables
 from fedcore.runs.event_reader import read_events
+from fedcore.runs.formats.migration import read_run_file
 from fedcore.runs.model_files import (
     best_checkpoint_paths,
     publish_best_version,
@@ -126,7 +129,7 @@ def restore(bucket: Bucket, manifest: Manifest, run_dir: Path) -> list[str]:
     if (run_dir / SUMMARY).exists() and not damaged_checkpoint_urls:
         rebuild_tables(run_dir)
         publish_newest_version(run_dir)
-        summary = RunSummary.from_json(json.loads((run_dir / SUMMARY).read_bytes()))
+        summary = RunSummary.from_json(json.loads(read_run_file(run_dir, SUMMARY)))
         publish_best_version(run_dir, summary)
     return damaged_checkpoint_urls
 
@@ -166,8 +169,8 @@ def _is_up_to_date(path: Path, parts: tuple[ObjectPart, ...], *, may_be_longer: 
 def download_run(url: str, folder: Path, *, models: bool) -> Manifest:
     """Copy job, events, summary and a strategy's results into an empty folder.
 
-    With ``models``, also copy the latest and the best global model, even if the run has not ended.
-    A running coordinator is not disturbed.
+    With ``models``, also copy the latest and the best global model, even if the run has not ended,
+    and those of its earlier ends. A running coordinator is not disturbed.
 
     Raises
     ------
@@ -181,7 +184,7 @@ def download_run(url: str, folder: Path, *, models: bool) -> Manifest:
     while True:
         if EVENTS not in manifest.files:
             raise BucketError(f"{bucket.url} contains no run")
-        entries = {JOB, EVENTS, SUMMARY, RESULTS}
+        entries = {FORMAT_FILE, JOB, EVENTS, SUMMARY, RESULTS, *([ENDED] if models else [])}
         names = [name for name in manifest.files if entry_of(name) in entries]
         damaged = _download_all(bucket, manifest, names, folder)
         if models and not damaged:
@@ -246,7 +249,8 @@ def _download_models(bucket: Bucket, manifest: Manifest, folder: Path) -> list[s
         damaged = _download_all(bucket, manifest, names, checkpoints)
         if damaged:
             return damaged
-        link_or_copy(folder / EVENTS, checkpoints / EVENTS)  # they have the models' lineage
+        for name in {FORMAT_FILE, EVENTS} & manifest.files.keys():  # for the models' lineage
+            link_or_copy(folder / name, checkpoints / name)
         publish_newest_version(checkpoints)
         publish_best_version(checkpoints, summary)
         for model in checkpoints.glob("*.safetensors"):

@@ -16,13 +16,17 @@ import xxhash
 from pydantic import BaseModel, ConfigDict, Field
 
 from fedcore._util.files.checksums import dump_checked, load_checked
+from fedcore.protocol.format_number import FORMAT_FILE
 from fedcore.protocol.run_files import (
+    ENDED,
     EVENTS,
     FAILURE_LOGS,
     JOB,
     LEDGER,
+    MODEL,
     RESULTS,
     RETAINED,
+    RUN_FORMAT,
     START_MODEL,
     SUM,
     SUMMARY,
@@ -42,17 +46,20 @@ PROBES = "checkpoints/probes"
 
 LOGS = (EVENTS, LEDGER)
 """Files that only grow while a coordinator runs."""
-STORED = (JOB, *LOGS, SUMMARY, START_MODEL, VERSIONS, SUM, RESULTS, FAILURE_LOGS)
+_FILES = (FORMAT_FILE, JOB, *LOGS, SUMMARY, START_MODEL)
+STORED = (*_FILES, VERSIONS, ENDED, SUM, RESULTS, FAILURE_LOGS)
 """Files and folders of a run directory that are kept in the bucket. Models and tables are generated
 from them."""
 _NAME = "|".join(
     [
-        *map(re.escape, (JOB, *LOGS, SUMMARY, START_MODEL)),
+        *map(re.escape, _FILES),
         rf"{VERSIONS}/({RETAINED}/)?\d+\.(json|safetensors|optimizer)",
-        rf"({SUM}|{RESULTS}|{FAILURE_LOGS})/[^./][^/]*",
+        rf"({ENDED}|{SUM}|{RESULTS}|{FAILURE_LOGS})/[^./][^/]*",
     ]
 )
-_SCHEMA = 1
+_KNOWN_FORMATS = range(1, RUN_FORMAT + 1)
+"""A manifest has the newest format that its writer knows, so that no earlier FedCore takes it over.
+Formats 1 and 2 both have the number 1, and differ from format 3 only by listing fewer files."""
 
 
 class ObjectPart(NamedTuple):
@@ -107,7 +114,7 @@ class Manifest(BaseModel):
 
     def encode(self) -> bytes:
         """Return the content of the object."""
-        return dump_checked({"schema": _SCHEMA, **self.model_dump(mode="json")})
+        return dump_checked({"schema": RUN_FORMAT, **self.model_dump(mode="json")})
 
     @classmethod
     def read(cls, bucket: Bucket) -> tuple[Self, str | None]:
@@ -116,7 +123,7 @@ class Manifest(BaseModel):
         Raises
         ------
         BucketError
-            It is damaged, was written by a newer FedCore, or cannot be read.
+            It is damaged, has an unknown format, or cannot be read.
         """
         response = bucket.get(MANIFEST)
         if response is None:
@@ -124,10 +131,11 @@ class Manifest(BaseModel):
         encoded, tag = response
         try:
             content = load_checked(encoded)
-            if content["schema"] > _SCHEMA:
+            if content["schema"] not in _KNOWN_FORMATS:
                 raise BucketError(
-                    f"{bucket.url} was written by a newer FedCore. Nothing was changed. Upgrade "
-                    "FedCore to use it"
+                    f"{bucket.url} has format {content['schema']}, which this FedCore cannot read. "
+                    "Nothing was changed. Use the FedCore that wrote it. If its run has ended, "
+                    f"the model is {bucket.url}/{MODEL}"
                 )
             return cls.model_validate(content), tag
         except (ValueError, KeyError, TypeError):

@@ -21,6 +21,7 @@ import xxhash
 
 from fedcore._util.files.fingerprint import fingerprint
 from fedcore._util.process.log import log_event
+from fedcore.protocol.format_number import FORMAT_FILE
 from fedcore.protocol.reasons import EARLY_STOPS
 from fedcore.protocol.run_files import (
     BEST_MODEL,
@@ -57,7 +58,8 @@ from fedcore.runs.object_storage.manifest import (
     size_of,
     stored_files,
 )
-from fedcore.spec.loading import InvalidJobError, load_job
+from fedcore.runs.stored_job import load_stored_job
+from fedcore.spec.loading import InvalidJobError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
@@ -279,6 +281,8 @@ class WorkingCopy:
                     f"{damaged[0]}, the run's {JOB}, is missing or damaged; restore it from a "
                     "backup"
                 )
+            if FORMAT_FILE in current.files:
+                download_file(self.bucket, current.files[FORMAT_FILE], Path(folder, FORMAT_FILE))
             try:
                 check_same_job(job, Path(folder))
             except RunMismatchError as error:
@@ -296,7 +300,7 @@ class WorkingCopy:
     def _check_rounds_left(self, job: FederatedJob, current: Manifest) -> None:
         """Raise `PrefixInUseError` if this job might add no round to another job's finished run."""
         url = self.bucket.url
-        needed = {JOB, EVENTS, SUMMARY, newest_checkpoint_state(current)}
+        needed = {FORMAT_FILE, JOB, EVENTS, SUMMARY, newest_checkpoint_state(current)}
         with TemporaryDirectory(dir=self._run_dir) as folder:
             for name in needed & current.files.keys():
                 download_file(self.bucket, current.files[name], Path(folder, name))
@@ -528,7 +532,7 @@ def _is_superseded(attempt: tuple[str, int] | None, manifest: Manifest) -> bool:
 def _is_copy(run_dir: Path, manifest: Manifest) -> bool:
     """Return whether a directory has this run, and has not continued it without a bucket."""
     try:
-        in_bucket = load_job(run_dir / JOB).spec.coordinator.checkpoint.url is not None
+        in_bucket = load_stored_job(run_dir).spec.coordinator.checkpoint.url is not None
     except InvalidJobError:
         in_bucket = True
     return in_bucket and read_run_id(run_dir) in {"", manifest.run_id}

@@ -15,6 +15,8 @@ from fedcore.aggregation.tensors.model_file import StoredFile
 from fedcore.aggregation.tensors.validation import PIECE_BYTES
 from fedcore.coordinator.errors import StartupError
 from fedcore.coordinator.storage.checkpoints import CheckpointStore
+from fedcore.protocol.format_number import StoredFormatError
+from fedcore.runs.formats.migration import check_format
 
 
 @pytest.fixture
@@ -234,7 +236,10 @@ def test_start_is_refused_if_a_version_has_another_format(filled, folder, number
     for number in numbers:
         rewrite(folder / f"{number:06d}.json", schema=999, fedcore="9.0")
     (folder / "000003.json.tmp").write_text("{}")
-    assert f"{folder / f'{max(numbers):06d}.json'} was written by FedCore 9.0" in refusal(folder)
+    with pytest.raises(
+        StoredFormatError, match=f"{min(numbers):06d}.json was written by FedCore 9"
+    ):
+        check_format(folder.parent)
 
 
 def test_leftovers_of_the_first_write_are_no_checkpoint(versions, folder):

@@ -12,6 +12,7 @@ import numpy as np
 from safetensors.numpy import save
 
 from fedcore.coordinator.errors import StartupError, UnwritableError
+from fedcore.protocol.format_number import StoredFormatError
 from fedcore.runs.continuation import RunMismatchError
 from fedcore.worker.stalls import StallTimer
 from fedcore.worker.worker import WorkerLoop
@@ -97,7 +98,7 @@ def play(job, folder: Path, copy_to: Path | None = None):
         stack.enter_context(patch.object(harness, "_LONGEST_JOB_SECONDS", 200))
         try:
             record = _run(job, folder)
-        except (RunMismatchError, StartupError, UnwritableError) as error:
+        except (RunMismatchError, StartupError, StoredFormatError, UnwritableError) as error:
             played.stops.append(str(error))
             return played
 

@@ -18,6 +18,7 @@ from tests.reference.restart_files.power_cut import CutJob, list_files, play
 _STATE = "state-*/worker-*/.fedcore"
 READ_BACK = {
     "run/events.jsonl": "task",
+    "run/format.json": "task",
     "run/job.yaml": "task",
     "run/versions/0*.json": "task",
     "run/versions/0*.safetensors": "task",
@@ -28,6 +29,7 @@ READ_BACK = {
     "run/masked-sum/words": "sites",
     "run/privacy.ledger": "private simulation",
     "run/state/.strategy-seed": "strategy",
+    "state-*/format.json": "task",
     "state-*/.seed": "sites",
     "state-*/.worker-*.stalls": "task",
     "state-*/worker-*.ledger": "private records",

@@ -63,7 +63,7 @@ def with_schedules(objects: Sequence[Any], length: float | None) -> list[Any]:
     wrapped = [value for value in objects if not has_length(value)]
     for scheduler in filter(has_length, without_schedules(objects)):
         is_only_scheduler = optimizers.count(scheduler.optimizer) == 1
-        wrapped.append(_Schedule(scheduler, length, is_only_scheduler=is_only_scheduler))
+        wrapped.append(PlannedSchedule(scheduler, length, is_only_scheduler=is_only_scheduler))
     return wrapped
 
 
@@ -71,10 +71,10 @@ class Schedules:
     """Moves the schedulers in a result of `with_schedules` past work that was left out."""
 
     def __init__(self, objects: Sequence[Any]) -> None:
-        self._schedules = [value for value in objects if isinstance(value, _Schedule)]
+        self._schedules = [value for value in objects if isinstance(value, PlannedSchedule)]
         self.per_epoch: list[Any] = []
         """Schedulers that step once in an epoch, but do so within its last batch."""
-        self._marks: dict[_Schedule, int] = {}
+        self._marks: dict[PlannedSchedule, int] = {}
 
     @property
     def can_skip(self) -> bool:
@@ -106,7 +106,7 @@ class Schedules:
             schedule.step(round(taken * to_epochs / from_epochs) - taken)
 
 
-class _Schedule:
+class PlannedSchedule:
     """Saves a scheduler together with the plan that it follows.
 
     It must be created before the first epoch. ``is_only_scheduler`` says that no other scheduler
@@ -116,7 +116,8 @@ class _Schedule:
     def __init__(self, scheduler: Any, length: float | None, *, is_only_scheduler: bool) -> None:
         self.scheduler = scheduler
         self._is_only_scheduler = is_only_scheduler
-        self._start = deepcopy(scheduler.state_dict())
+        self.length = length and float(length)
+        self.start = deepcopy(scheduler.state_dict())
         self._start_groups = [
             {name: deepcopy(group[name]) for name in _SCHEDULED if name in group}
             for group in scheduler.optimizer.param_groups
@@ -124,16 +125,17 @@ class _Schedule:
         # The plan changes if the schedule does. It includes the length, which the state of a
         # LambdaLR does not show. Of the state, it includes only numbers and texts, because other
         # objects may have their address in their repr.
-        self._plan = repr((length and float(length), _plain_values(self._start)))
+        self.plan = repr((self.length, _plain_values(self.start)))
         self._has_loaded = False
 
     def state_dict(self) -> tuple[str, Any]:
-        return self._plan, self.scheduler.state_dict()
+        """Return the plan, and the scheduler's own state."""
+        return self.plan, self.scheduler.state_dict()
 
     def load_state_dict(self, state: tuple[str, Any]) -> None:
         """Restore the saved state or, if the plan has changed, only its number of steps."""
         plan, saved = state
-        if plan == self._plan:
+        if plan == self.plan:
             self.scheduler.load_state_dict(saved)
         else:
             self._replay(saved)
@@ -154,7 +156,7 @@ class _Schedule:
     @property
     def steps_taken(self) -> int:
         """The scheduler's steps since the start of the job."""
-        return _position(self.scheduler.state_dict()) - _position(self._start)
+        return _position(self.scheduler.state_dict()) - _position(self.start)
 
     def _replay(self, saved: Any) -> None:
         """Reset the scheduler and its rates, and step it as far as the saved state had come."""
@@ -167,8 +169,8 @@ class _Schedule:
             )
         for group, start in zip(scheduler.optimizer.param_groups, self._start_groups, strict=True):
             group.update(deepcopy(start))
-        scheduler.load_state_dict(deepcopy(self._start))
-        self.step(_position(saved) - _position(self._start))
+        scheduler.load_state_dict(deepcopy(self.start))
+        self.step(_position(saved) - _position(self.start))
 
     def step(self, steps: int) -> None:
         """Step the scheduler this many times, without its optimizer."""
@@ -191,8 +193,8 @@ def _is_scheduler(value: object) -> bool:
 
 
 def _unwrap(value: Any) -> Any:
-    """Remove a `_Schedule`, or the wrapper of Accelerate."""
-    if isinstance(value, _Schedule) or type(value).__name__ == "AcceleratedScheduler":
+    """Remove a `PlannedSchedule`, or the wrapper of Accelerate."""
+    if isinstance(value, PlannedSchedule) or type(value).__name__ == "AcceleratedScheduler":
         return value.scheduler
     return value
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 import pickle
 import random
 import sys
-from enum import Enum, auto
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedcore.client.formats.migration import STATE_FORMAT
 from fedcore.integrations.scripts.opacus import OpacusState, is_from_opacus
 from fedcore.integrations.scripts.pickling import (
     LatestArrays,
@@ -22,6 +22,7 @@ from fedcore.integrations.scripts.pickling import (
     load_state,
 )
 from fedcore.integrations.scripts.placement import place_like, torch_accelerators
+from fedcore.integrations.scripts.script_side.earlier_states import upgrade_state
 from fedcore.integrations.scripts.script_side.loaders import (
     is_fastai_loader,
     is_loader,
@@ -30,13 +31,14 @@ from fedcore.integrations.scripts.script_side.loaders import (
     unwrap_loader,
 )
 from fedcore.integrations.scripts.script_side.model import ScriptModel, TreeModel
+from fedcore.integrations.scripts.script_side.parts import PartKind, StatePart
 from fedcore.integrations.scripts.script_side.positions import find_position
 from fedcore.integrations.scripts.script_side.settings import find_settings
 from fedcore.integrations.scripts.script_side.trees import is_tree
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
     from fedcore.integrations.scripts.files import ScriptFiles
     from fedcore.tasks.torch.sharing import Share
@@ -77,25 +79,6 @@ def has_state(value: Any) -> bool:
     return _find_parts(unwrap_loader(value)) is not None
 
 
-class _Kind(Enum):
-    """The kinds of parts, in the order in which they are restored.
-
-    The generators come last, because restoring a position in the data may draw from any of them.
-    """
-
-    POSITION = auto()
-    OTHER = auto()
-    GENERATOR = auto()
-
-
-class _Part(NamedTuple):
-    """How to read and restore one piece of the state."""
-
-    get: Callable[[], Any]
-    set: Callable[[Any], object]
-    kind: _Kind = _Kind.OTHER
-
-
 class ClientState:
     """The state of some objects and of the global random number generators.
 
@@ -110,12 +93,14 @@ class ClientState:
         self.latest_arrays = LatestArrays()
         # The modules of the global generators have the same accessors as a generator.
         self._parts = _parts_of_all([*objects, random, np.random])
-        # The parts are restored in this order; see `_Kind`.
+        # The parts are restored in this order; see `PartKind`.
         self._parts.sort(key=lambda part: part.kind.value)
         if "torch" in sys.modules:
             from fedcore.tasks.torch.devices import get_generator_states, set_generator_states
 
-            self._parts.append(_Part(get_generator_states, set_generator_states, _Kind.GENERATOR))
+            self._parts.append(
+                StatePart(get_generator_states, set_generator_states, PartKind.GENERATOR)
+            )
         self._accelerators = torch_accelerators()
 
     def save(self, *, is_within_pass: bool = False, defers_file: bool = False) -> bytes:
@@ -138,14 +123,15 @@ class ClientState:
         values = {
             number: part.get()
             for number, part in enumerate(self._parts)
-            if not (is_within_pass and part.kind is _Kind.POSITION)
+            if not (is_within_pass and part.kind is PartKind.POSITION)
         }
-        return self._accelerators, len(self._parts), values
+        return STATE_FORMAT, self._accelerators, len(self._parts), values
 
     def load(self, saved: bytes) -> None:
         """Restore what `save` has returned, also on a machine with other devices."""
         self.finish_save()
-        accelerators, part_count, values = load_state(saved, self._files, self.latest_arrays)
+        stored = load_state(saved, self._files, self.latest_arrays)
+        accelerators, part_count, values = upgrade_state(stored, self._parts)
         if part_count != len(self._parts):
             raise TaskSetupError(
                 "the script passes different objects to its loop than in earlier rounds; undo "
@@ -177,15 +163,15 @@ class ClientState:
         for part, value in zip(self._generator_parts(), values, strict=True):
             part.set(value)
 
-    def _generator_parts(self) -> list[_Part]:
-        return [part for part in self._parts if part.kind is _Kind.GENERATOR]
+    def _generator_parts(self) -> list[StatePart]:
+        return [part for part in self._parts if part.kind is PartKind.GENERATOR]
 
-    def _order_parts(self) -> list[_Part]:
+    def _order_parts(self) -> list[StatePart]:
         """Return the parts that may decide the order of the data: positions and generators."""
-        return [part for part in self._parts if part.kind is not _Kind.OTHER]
+        return [part for part in self._parts if part.kind is not PartKind.OTHER]
 
 
-def _restore_on_other_devices(part: _Part, state: Any) -> None:
+def _restore_on_other_devices(part: StatePart, state: Any) -> None:
     """Restore a state that was saved with other accelerators, on the part's current devices."""
     # A GradScaler has no state without a GPU, and with one it refuses to load none.
     is_empty = isinstance(state, dict) and not state
@@ -193,7 +179,7 @@ def _restore_on_other_devices(part: _Part, state: Any) -> None:
         part.set(place_like(state, part.get()))
 
 
-def _generator_part(generator: Any) -> _Part:
+def _generator_part(generator: Any) -> StatePart:
     """Return the part of a PyTorch generator, whose state fits only its own kind of device."""
     kind = generator.device.type
 
@@ -201,18 +187,20 @@ def _generator_part(generator: Any) -> _Part:
         if kind in states:
             generator.set_state(states[kind])
 
-    return _Part(lambda: {kind: generator.get_state()}, restore, _Kind.GENERATOR)
+    return StatePart(lambda: {kind: generator.get_state()}, restore, PartKind.GENERATOR)
 
 
-def _attribute_part(owner: Any, name: str) -> _Part:
+def _attribute_part(owner: Any, name: str) -> StatePart:
     """Return the part of an attribute that holds the state of a generator."""
-    return _Part(partial(getattr, owner, name), partial(setattr, owner, name), _Kind.GENERATOR)
+    return StatePart(
+        partial(getattr, owner, name), partial(setattr, owner, name), PartKind.GENERATOR
+    )
 
 
-def _find_parts(value: Any) -> list[_Part] | None:
+def _find_parts(value: Any) -> list[StatePart] | None:
     """Return how to read and restore the state of an object, or None if it offers no way."""
     if is_loader(value):
-        return _parts_of_all(loader_objects(value))
+        return [part._replace(loader=value) for part in _parts_of_all(loader_objects(value))]
     if is_fastai_loader(value):
         # It replaces its generator in each epoch, so the attribute itself is saved.
         return [_attribute_part(value, "rng")]
@@ -222,18 +210,18 @@ def _find_parts(value: Any) -> list[_Part] | None:
         value = OpacusState(value)
     position = find_position(value)
     if position is not None:
-        return [_Part(position.save, position.restore, _Kind.POSITION)]
+        return [StatePart(position.save, position.restore, PartKind.POSITION)]
     for getter, setter in _ACCESSORS.items():
         if hasattr(value, getter) and hasattr(value, setter):
             # The other accessors are those of random number generators.
-            kind = _Kind.OTHER if getter == "state_dict" else _Kind.GENERATOR
-            return [_Part(getattr(value, getter), getattr(value, setter), kind)]
+            kind = PartKind.OTHER if getter == "state_dict" else PartKind.GENERATOR
+            return [StatePart(getattr(value, getter), getattr(value, setter), kind)]
     if isinstance(value, np.random.Generator):
         return [_attribute_part(value.bit_generator, "state")]
     return None
 
 
-def _parts_of_all(objects: Sequence[Any]) -> list[_Part]:
+def _parts_of_all(objects: Sequence[Any]) -> list[StatePart]:
     """Return the parts of all objects, or raise `TaskSetupError` if one has no readable state."""
     parts = []
     for value in objects:
@@ -243,8 +231,9 @@ def _parts_of_all(objects: Sequence[Any]) -> list[_Part]:
                 f"cannot keep the state of a {type(value).__name__}; pass generators, a "
                 "DataLoader, and objects with state_dict and load_state_dict"
             )
-        parts += value_parts
+        # The parts of a loader have their owners already.
+        parts += value_parts if is_loader(value) else [value_parts[0]._replace(owner=value)]
         settings = find_settings(value)
         if settings is not None:
-            parts.append(_Part(settings.state_dict, settings.load_state_dict))
+            parts.append(StatePart(settings.state_dict, settings.load_state_dict, owner=settings))
     return parts

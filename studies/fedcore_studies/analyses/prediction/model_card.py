@@ -17,12 +17,12 @@ from jinja2 import Template
 
 from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.text import one_line
-from fedcore.protocol.run_files import BEST_MODEL, EVENTS, JOB, MODEL, RESULTS, SITE_REPORT
+from fedcore.protocol.run_files import BEST_MODEL, EVENTS, MODEL, RESULTS, SITE_REPORT
 from fedcore.reporting.interval_formatting import with_interval
 from fedcore.reporting.shared_phrases import is_test_metric, metric_source
 from fedcore.reporting.write_report import read_summary
 from fedcore.runs.caveats import describe_caveats
-from fedcore.spec.loading import load_job
+from fedcore.runs.stored_job import load_stored_job
 from fedcore.version import build_version
 from fedcore_studies.analyses.base.result import RESULT_FILE, AnalysisResult
 
@@ -57,7 +57,7 @@ def model_card(model: TableModel, file: Path) -> str:
 
 def _read_run(run_dir: Path, *, is_best: bool) -> _Provenance:
     summary = read_summary(run_dir)
-    spec = load_job(run_dir / JOB).spec
+    spec = load_stored_job(run_dir).spec
     facts: dict[str, object] = {"job": summary.job, "result": summary.phase}
     if spec.study is not None:
         facts |= {

@@ -13,12 +13,12 @@ from fedcore._util.text import join_names
 from fedcore.protocol.events import CodeChanged, SpecChanged, WorkerRegistered
 from fedcore.protocol.interval_types import ConfidenceInterval
 from fedcore.protocol.reasons import EndReason, Phase
-from fedcore.protocol.run_files import BEST_MODEL, EVENTS, JOB, MODEL, RESULTS, worker_name
+from fedcore.protocol.run_files import BEST_MODEL, EVENTS, MODEL, RESULTS, worker_name
 from fedcore.protocol.site_labels import site_of_label
 from fedcore.reporting.write_report import read_history, read_summary
 from fedcore.runs.event_reader import read_events
 from fedcore.runs.state import RunState
-from fedcore.spec.loading import load_job
+from fedcore.runs.stored_job import load_stored_job
 from fedcore_studies.analyses.base.result import FIT_FILE, AnalysisResult, ResultTable
 from fedcore_studies.analyses.study_report.results import read_result
 
@@ -178,7 +178,7 @@ class StudyJob:
 
 def read_job(run_dir: Path, summary: RunSummary | None = None) -> StudyJob:
     """Read a run. Raise `InvalidJobError` without a valid job file, or OSError or ValueError."""
-    definition = load_job(run_dir / JOB)
+    definition = load_stored_job(run_dir)
     state = RunState.of(read_events(run_dir / EVENTS))
     samples = {
         state.display_name(event.worker): event.samples

@@ -33,6 +33,7 @@ from fedcore.runs.directory import write_json
 from fedcore.runs.event_log import EventLog
 from fedcore.runs.event_reader import find_undelivered, read_end, read_events
 from fedcore.runs.event_tail import EventTail
+from fedcore.runs.formats.migration import migrate_run
 from fedcore.runs.locks import RunDirectoryLockedError, lock_run_dir
 from fedcore.runs.model_files import publish_best_version, publish_newest_version
 from fedcore.runs.state import RunState
@@ -252,8 +253,10 @@ class HubJob:
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
+        """Lock the run, and give it the newest format, so that it may be written."""
         lock = lock_run_dir(self.path)
         try:
+            migrate_run(self.path)
             yield
         finally:
             os.close(lock)

@@ -22,6 +22,7 @@ from fedcore.jobs.preparation import (
     refusing_project,
 )
 from fedcore.protocol.run_files import EVENTS, JOB, SPOOL
+from fedcore.runs.formats.migration import migrate_run
 from fedcore.shipping.errors import ProjectError
 from fedcore.spec.loading import dump_job
 from fedcore.strategy.check import check_strategy, find_strategy_problem
@@ -59,6 +60,7 @@ def add_job(hub: HubDirectory, request: RunRequest, messenger: Messenger) -> Hub
         raise_problems(project.draft, find_unsupported(project.spec, federation))
         job = HubJob(Path(staging, "job").absolute())
         job.project.mkdir(parents=True)
+        migrate_run(job.path)  # states its format
         _copy_strategy(project, job)
         _copy_start_weights(project, job)
         offered = None

@@ -14,9 +14,10 @@ from fedcore.jobs.local.runs import RUNS
 from fedcore.jobs.messenger import TerminalMessenger
 from fedcore.jobs.places import Place
 from fedcore.jobs.python_api.errors import RunError
-from fedcore.protocol.run_files import JOB, MODEL, RESULTS
+from fedcore.protocol.run_files import MODEL, RESULTS
+from fedcore.runs.stored_job import load_stored_job
 from fedcore.spec import StudySpec
-from fedcore.spec.loading import InvalidJobError, load_job, load_settings
+from fedcore.spec.loading import InvalidJobError, load_settings
 from fedcore_studies.analyses.base.result import FIT_FILE
 from fedcore_studies.analyses.study_report.jobs import UnansweredCall, describe_question, read_job
 from fedcore_studies.analyses.study_report.page import write_study_report
@@ -517,7 +518,7 @@ class Study:
         RunError
             An argument does not fit the codebook or the terms, or a site refuses the job.
         """
-        job = load_job(fit.run_dir / JOB)
+        job = load_stored_job(fit.run_dir)
         fitted = job.spec.task
         if fitted.analysis == "regression":
             parameters = self._validation_parameters(fit, calibration=calibration)
@@ -555,7 +556,7 @@ class Study:
             The fit has only one site or the term ``site``, the terms do not let a site be left
             out, or a site refuses a job.
         """
-        job = load_job(fit.run_dir / JOB)
+        job = load_stored_job(fit.run_dir)
         sites = job.spec.task_parameters["sites"].split()
         if job.spec.task.analysis != "regression" or len(sites) < 2:
             raise RunError("cross_validate needs a regression of at least two sites")
@@ -613,7 +614,7 @@ class Study:
     ) -> dict[str, Any]:
         is_unrestricted = bool(self._data) and not self._rehearse
         may_plot = is_unrestricted or allows_calibration_plot(self._read())
-        task = validation_task(load_job(fit.run_dir / JOB), fit.run_dir, may_plot=may_plot)
+        task = validation_task(load_stored_job(fit.run_dir), fit.run_dir, may_plot=may_plot)
         return {**task["parameters"], **_as_parameters({"calibration": calibration})}
 
     def _read(self) -> StudySpec:

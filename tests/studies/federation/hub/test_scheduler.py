@@ -12,6 +12,7 @@ from fedcore.runs.summary import End, end_event
 from fedcore.spec.needed_sites import OTHER_SITES_SECONDS
 from fedcore.supervision.restart_backoff import STABLE_SECONDS, Record
 from fedcore.supervision.supervisor import Exited
+from fedcore_studies.federation.hub.file_format import FORMAT_VERSION
 from fedcore_studies.federation.hub.jobs import HubJobStatus
 from fedcore_studies.federation.hub.scheduler import (
     AWAY_SECONDS,
@@ -271,8 +272,8 @@ def test_only_a_final_refusal_of_a_needed_site_ends_a_job(hub, percent, final, e
 
 def make_newer(path):
     content = json.loads(path.read_text())
-    assert content["format"] == 1
-    path.write_text(json.dumps(content | {"format": 2, "phase": "New"}))
+    assert content["format"] == FORMAT_VERSION
+    path.write_text(json.dumps(content | {"format": 99, "phase": "New"}))
     return path.read_text()
 
 
@@ -283,13 +284,13 @@ def test_a_job_in_a_newer_format_is_named_and_left_alone(hub, fedcore, name):
     content = make_newer(newer.path / name)
     hub.restart()
     assert list(hub.poll()) == ["two"]
-    assert f"{name} has format 2" in fedcore("list")
-    assert f"{name} has format 2" in fedcore("why", "one", code=2)
+    assert f"{name} has format 99" in fedcore("list")
+    assert f"{name} has format 99" in fedcore("why", "one", code=2)
     assert (newer.path / name).read_text() == content
 
 
 @pytest.mark.parametrize("command", ["hub serve", "revoke a", "sites"])
 def test_a_hub_in_a_newer_format_is_refused(federation, fedcore, command):
     content = make_newer(federation.hub.record)
-    assert "hub.json has format 2" in fedcore(*command.split(), code=2)
+    assert "hub.json has format 99" in fedcore(*command.split(), code=2)
     assert federation.hub.record.read_text() == content

@@ -44,6 +44,7 @@ from fedcore.tasks.errors import TaskRefusedError
 from fedcore.tasks.sums import SumThreshold, check_allowance
 from fedcore.worker import allowlist
 from fedcore.worker.gate import Gate, HeartbeatProgress
+from fedcore_studies.federation.site.gate import format_1
 from fedcore_studies.federation.site.gate.audit import (
     AUDIT,
     SMALL_BYTES,
@@ -183,10 +184,16 @@ class PolicyGate(Gate):
 
         If they differ, count a failure, and let no earlier request be repeated.
         """
-        job_terms = {name: value for name, value in self._welcome.terms.items() if name != "run_id"}
-        terms = [self._grant.name, job_terms]
+        terms = self._with_dataset(self._welcome.terms)
+        shown = self._counts.shown
+        # An upgrade from format 1 changes the hashes, although the organizer sees nothing new.
+        if shown.get("terms") == _digest(self._with_dataset(format_1.list_terms(self._welcome))):
+            shown["terms"] = _digest(terms)
+            for subject in list(filter(format_1.is_about_a_sum, shown)):
+                del shown[subject]
+
         # A stored answer may lack a protection that the new terms require, so none is sent again.
-        has_same_terms = self._counts.shown.get("terms") == _digest(terms)
+        has_same_terms = shown.get("terms") == _digest(terms)
         if not has_same_terms:
             for kind in self._counts.latest:
                 self._counts.forbid_repeat(kind)
@@ -194,6 +201,10 @@ class PolicyGate(Gate):
         self._count_failure_if_changed(
             "replicas", self._welcome.replicas, "the job's number of workers has changed"
         )
+
+    def _with_dataset(self, job_terms: dict[str, Any]) -> list[object]:
+        """Return the dataset's name, and the terms without the run's ID."""
+        return [self._grant.name, {name: job_terms[name] for name in job_terms.keys() - {"run_id"}}]
 
     def _hash_data_files(self) -> str:
         """Return a checksum of the names and sizes of the dataset's files."""

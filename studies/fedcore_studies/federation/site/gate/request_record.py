@@ -21,6 +21,7 @@ from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
 from fedcore.protocol.messages import OrderKind
 from fedcore.protocol.sums import Addend
 from fedcore.worker.saved_work.answer_file import read_answer, write_answer
+from fedcore_studies.federation.site.gate.format_1 import upgrade_counts
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -211,7 +212,9 @@ def _parse_counts(content: bytes) -> RequestCounts:
     """Return the latest counts in a file's content, or raise ValueError if they are damaged."""
     # Nothing was done on the basis of a line without an end.
     lines = content.split(b"\n")[:-1]
-    return RequestCounts.model_validate(load_checked(lines[-1])) if lines else RequestCounts()
+    if not lines:
+        return RequestCounts()
+    return RequestCounts.model_validate(upgrade_counts(load_checked(lines[-1])))
 
 
 def _format_counts(counts: RequestCounts) -> str:

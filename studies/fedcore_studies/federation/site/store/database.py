@@ -17,12 +17,14 @@ from fedcore._util.files.sync import NO_SPACE
 from fedcore_studies.federation.errors import SiteStoreError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
     from contextlib import AbstractContextManager
     from pathlib import Path
 
-FORMAT = 1
+FORMAT = 3
 """The file's ``user_version``. Raise it with any change of a table or a record."""
+_EARLIER_FORMAT = 1
+"""The number of both formats 1 and 2. Format 3 has changed nothing else."""
 _LOCK_SECONDS = 10.0
 _NO_SPACE_CODES = {sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE}
 """SQLite reports a limit on the size of files as a failed write."""
@@ -66,10 +68,14 @@ def verified(record: str, digest: str) -> str:
 
 
 class SiteDatabase:
-    """Runs transactions. All failures are raised as `SiteStoreError`."""
+    """Runs transactions. All failures are raised as `SiteStoreError`.
 
-    def __init__(self, path: Path) -> None:
+    ``upgrade_records`` converts the records of the earlier formats.
+    """
+
+    def __init__(self, path: Path, upgrade_records: Callable[[sqlite3.Connection], None]) -> None:
         self.path = path
+        self._upgrade_records = upgrade_records
         self.damage_mark = path.with_name("damaged")
         """An empty file by which whoever meets damage tells the agent, which works from memory."""
         self._uri = f"{path.absolute().as_uri()}?mode=rw"
@@ -102,7 +108,8 @@ class SiteDatabase:
     def transaction(self, *, writes: bool = False) -> Iterator[sqlite3.Connection]:
         """Yield a connection, and commit durably unless the block raises.
 
-        With ``writes``, other writers wait from the start of the block.
+        With ``writes``, other writers wait from the start of the block. The first such transaction
+        also migrates a file of an earlier format. Until then, readers get a migrated copy.
         """
         with self.translating_errors(), self._connect() as connection, connection:
             if writes:
@@ -111,12 +118,25 @@ class SiteDatabase:
                 connection.execute("PRAGMA fullfsync = ON")  # for macOS
             connection.execute("BEGIN IMMEDIATE" if writes else "BEGIN")
             found = _read_format(connection)
-            if found != FORMAT:
+            if found not in {_EARLIER_FORMAT, FORMAT}:
                 raise SiteStoreError(
                     f"{self.path} has format {found}, but this FedCore reads format {FORMAT}; "
-                    "install the version that wrote it"
+                    "install the version that wrote it. Nothing was changed, and the models are "
+                    f"in the jobs' folders in {self.path.parents[1]}"
                 )
-            yield connection
+            if found == FORMAT:
+                yield connection
+            elif writes:
+                yield self._migrate(connection)
+            else:
+                with closing(sqlite3.connect(":memory:")) as copy:
+                    connection.backup(copy)
+                    yield self._migrate(copy)
+
+    def _migrate(self, connection: sqlite3.Connection) -> sqlite3.Connection:
+        self._upgrade_records(connection)
+        connection.execute(f"PRAGMA user_version = {FORMAT}")
+        return connection
 
     @contextmanager
     def translating_errors(self) -> Iterator[None]:

@@ -21,6 +21,7 @@ from fedcore_studies.federation.site.records import (
     StudyRequestRecord,
 )
 from fedcore_studies.federation.site.store.database import SiteDatabase, digest_of, verified
+from fedcore_studies.federation.site.store.format_1 import upgrade_records
 from fedcore_studies.federation.site.store.job_rows import JobRows, delete_job, write_job
 
 if TYPE_CHECKING:
@@ -50,7 +51,7 @@ class SiteStore:
 
     def __init__(self, state_dir: Path) -> None:
         self.folder = state_dir / PRIVATE
-        self.database = SiteDatabase(self.folder / STORE)
+        self.database = SiteDatabase(self.folder / STORE, upgrade_records)
         self.run_lock = self.folder / ".run.lock"
         """Held by ``fedcore site run``."""
         self._counter = GuardedPath(state_dir) / "sequence"

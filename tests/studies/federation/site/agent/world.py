@@ -33,6 +33,7 @@ from fedcore_studies.federation.site.policy_datasets import SiteDataset
 from fedcore_studies.federation.site.records import JobData, TrialOutcome
 from fedcore_studies.federation.site.steward import Steward
 from fedcore_studies.federation.site.store.database import SiteDatabase
+from fedcore_studies.federation.site.store.format_1 import upgrade_records
 from fedcore_studies.federation.site.store.site_store import SiteStore
 
 DAY = 86_400
@@ -135,6 +136,9 @@ class FailingDatabase(SiteDatabase):
     """Its writes fail ``before`` or ``after`` their commit, as `fault` says."""
 
     fault = None
+
+    def __init__(self, path):
+        super().__init__(path, upgrade_records)
 
     @contextmanager
     def transaction(self, *, writes=False):

@@ -1,0 +1,8 @@
+"""The formats of a state directory, and the way from each to the newest.
+
+- `migration`: find a directory's format, and rewrite its files
+- `format_1`: what turns format 1 into format 2
+
+Format 3 has added ``format.json``, and the number in a script's state. Only the script's process
+can read that state; see `fedcore.integrations.scripts.script_side.earlier_states`.
+"""
