@@ -95,6 +95,7 @@ nav:
       - Flower support: reference/flower.md
       - Model metrics and baselines: reference/evaluation.md
       - Timeouts, recovery and balancing: reference/timing.md
+      - Limits on input: reference/limits.md
       - Run directory and exit codes: reference/run-directory.md
       - Helm chart: reference/chart.md
       - Prometheus metrics: reference/metrics.md

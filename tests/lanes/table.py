@@ -89,7 +89,8 @@ SHARDS = [
         "tools",
         "slow long",
         "bench/ cluster/ dashboards/ demo/ images/ lanes/ operator/ test_",
-        ".github/ charts/ hack/demo/ fedcore/version.py fedcore/__init__.py",
+        """.github/ charts/ hack/demo/ fedcore/version.py fedcore/__init__.py fedcore/spec/loading/
+        fedcore/http_server/ fedcore/coordinator/server/ fedcore/shipping/""",
     ),
     # On Kubernetes.
     Group("api-server", "apiserver", covers=_KUBERNETES),
