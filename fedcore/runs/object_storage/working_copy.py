@@ -404,8 +404,8 @@ class WorkingCopy:
             # damage the lines of other parts.
             if name in LOGS:
                 file.seek(start)
-                added = file.read(end - start)
-                end = start + added.rfind(b"\n") + 1
+                lines = iter(lambda: file.readline(max(end - file.tell(), 0)), b"")
+                end = start + sum(len(line) for line in lines if line.endswith(b"\n"))
 
             # The bytes from `start` to `end` will be sent. While the last reused part is small, and
             # less than twice as long as these bytes, send it again together with them. This way, a
