@@ -44,6 +44,14 @@ def large_model(
 
 
 @app.command()
+def bucket_memory(mb: Megabytes = 1000) -> None:
+    """Publish a model to SeaweedFS while one part fails, and measure the memory and the traffic."""
+    from bench.memory.bucket import measure_bucket_memory
+
+    report(measure_bucket_memory(mb))
+
+
+@app.command()
 def standstill(
     *,
     mb: Megabytes = 400,
@@ -67,6 +75,17 @@ def memory_growth(
     from bench.memory.coordinator import measure_growth
 
     report(measure_growth(workers, mb, minutes))
+
+
+@app.command()
+def history_memory(
+    workers: Workers = 4,
+    rounds: Annotated[int, typer.Option(min=1, help="Number of rounds of the long run.")] = 5000,
+) -> None:
+    """Compare the peak memory of run, resume and report after many rounds and after a tenth."""
+    from bench.memory.history import measure_history_memory
+
+    report(measure_history_memory(workers, rounds))
 
 
 @app.command()

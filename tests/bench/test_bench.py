@@ -17,6 +17,7 @@ from bench.harness.figures import cpu_seconds
 from bench.network.slow_link import run_over_links
 from support.limits import HANG_SECONDS
 from support.programs import leave_out
+from support.seaweedfs import find_seaweedfs
 
 pytestmark = pytest.mark.linux
 
@@ -190,6 +191,23 @@ def test_memory_growth_says_what_grew():
     found = bench("memory-growth", "--workers", 2, "--minutes", 0.1)
     assert found["rounds"] > 3
     assert {"rss_mb_growth", "descriptors_growth", "threads_growth"} <= found.keys()
+
+
+@pytest.mark.long
+def test_history_memory_sees_each_process():
+    found = bench("history-memory", "--workers", 1, "--rounds", 10)
+    for process in ("run", "coordinator", "resume", "report", "report_without_plots"):
+        assert found[process]["short_mb"] > 0
+        assert found[process]["growth_mb"] <= 20
+
+
+@pytest.mark.long
+def test_the_coordinator_holds_no_model_that_it_publishes_or_restores():
+    if find_seaweedfs() is None:
+        leave_out("SeaweedFS needs micromamba, or weed on the PATH")
+    found = bench("bucket-memory", "--mb", 400)
+    assert max(found["peak_mb"], found["restore_peak_mb"], found["download_peak_mb"]) < 400
+    assert (found["parts"], found["parts_sent_again"]) == (24, 1)
 
 
 @pytest.mark.long

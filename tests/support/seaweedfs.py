@@ -62,7 +62,7 @@ def start_seaweedfs(program: str, host: str = "127.0.0.1") -> Iterator[dict[str,
             "master.peers": "none",
         }
         # Volumes grow only as they are filled.
-        options |= {"master.volumeSizeLimitMB": 256, "volume.max": 64}
+        options |= {"master.volumeSizeLimitMB": 256, "volume.max": 256}
         command = [
             program,
             "-logtostderr",
