@@ -43,7 +43,7 @@ export VIRTUAL_ENV := $(CURDIR)/$(VENV)
 # What a user needs. `make help` lists these first, in this order.
 FOR_USERS := run numpy demo demo-down images test
 
-.PHONY: help run numpy demo demo-down bench test test-all lane-fast lane-installations lane-processes lane-cluster sample shards list-shards examples devices flower e2e cluster cluster-down programs images lint types imports format cli crd events golden baseline metrics dashboards docs docs-serve lock release publish clean optional bytecode dashboards-pictures report-pictures study-report heart-against-r console-pictures
+.PHONY: help run numpy demo demo-down bench test test-all lane-fast lane-installations lane-processes lane-cluster sample shards list-shards examples devices flower e2e cluster cluster-down programs images lint types imports format cli crd events golden stored-shapes stored-examples baseline metrics dashboards docs docs-serve lock release publish clean optional bytecode dashboards-pictures report-pictures study-report heart-against-r console-pictures
 
 help: ## Show the targets
 	@awk -F ':.*## ' -v first='$(FOR_USERS)' ' \
@@ -204,6 +204,12 @@ cli: $(VENV)/.dev ## Generate docs/reference/cli.md from the help texts
 golden: $(VENV)/.dev ## Record the messages and results that guard the wire protocol and those of the analyses
 	PYTHONPATH=tests $(BIN)/python -m tests.studies.analyses.golden
 	PYTHONPATH=tests $(BIN)/python -m tests.protocol.exchanges $(if $(SAME_MEANING),--same-meaning)
+
+stored-shapes: $(VENV)/.dev ## Record what a new format stores (docs/development/stored-formats.md)
+	PYTHONPATH=tests $(BIN)/python -m tests.stored.shapes
+
+stored-examples: $(VENV)/.dev ## Store the examples of FORMAT=number, as COMMIT writes them
+	PYTHONPATH=tests $(BIN)/python -m tests.stored.write $(or $(FORMAT),$(error set FORMAT to the number of the format)) $(COMMIT)
 
 baseline: $(VENV)/.dev ## Record what the coming release promises to keep (docs/reference/stability.md)
 	PYTHONPATH=tests $(BIN)/python -m tests.stability.surface

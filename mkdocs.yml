@@ -154,6 +154,7 @@ nav:
       - Contributing: checkout/CONTRIBUTING.md
       - Architecture: development/architecture.md
       - Design decisions: development/decisions.md
+      - Change a stored format: development/stored-formats.md
       - The test cluster: development/cluster.md
       - Write documentation: development/docs.md
       - Publish a release: development/publishing.md

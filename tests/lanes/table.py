@@ -26,7 +26,7 @@ _PRIVACY_AND_CONSENT = """
 """
 _STORIES_WITH_PROCESSES = """
     faults/test_coordinator.py faults/test_workers.py jobs/contract/test_contract.py::test_on_this
-    integrations/scripts/test_without_posix.py test_loaded_modules.py
+    integrations/scripts/test_without_posix.py test_loaded_modules.py stored/
 """
 _STORIES_ON_A_CLUSTER = """
     e2e/test_operator.py::test_a_job_is_applied_and_trained
