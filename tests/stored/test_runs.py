@@ -131,6 +131,7 @@ def test_continued_it_gives_the_model_of_an_undisturbed_job(
 ):
     folder = lay_out(number, scenario, tmp_path)
     earlier = list(read_events(folder / "run/events.jsonl"))
+    versions = read_files(folder / "run/versions")
 
     resume(folder)
 
@@ -143,6 +144,9 @@ def test_continued_it_gives_the_model_of_an_undisturbed_job(
     }
     assert not summary.events_damaged
     assert not summary.rollbacks
+    if scenario.end == "finished":
+        ended = read_files(folder / "run/ended")
+        assert ended["round-2.safetensors"] == versions["000002.safetensors"]
     kept = [event for event in earlier if event.event != "run_finished"]
     assert list(read_events(folder / "run/events.jsonl"))[: len(kept)] == kept
 

@@ -1,0 +1,50 @@
+"""Continuing a run keeps the models with which it had ended."""
+
+import shutil
+
+import pytest
+
+from fedcore.runs.continuation import reopen_run
+from fedcore.runs.model_files import keep_ended_models
+from support.checkpoints import write_checkpoint
+from tests.stored.commands import read_files
+from tests.stored.scenarios import list_formats, unpack
+
+
+@pytest.fixture
+def run_dir(tmp_path):
+    """A run that has succeeded with round 2, and whose best model is that of round 1."""
+    return unpack(list_formats()[-1], "task-finished", tmp_path) / "run"
+
+
+def test_the_final_and_the_best_model_are_kept_even_if_they_were_never_published(run_dir):
+    final = (run_dir / "model.safetensors").read_bytes()
+    best = (run_dir / "best.safetensors").read_bytes()
+    assert final != best
+    (run_dir / "model.safetensors").unlink()
+
+    reopen_run(run_dir)
+    shutil.rmtree(run_dir / "versions")
+
+    kept = {"round-1.safetensors": best, "round-2.safetensors": final}
+    assert read_files(run_dir / "ended") == kept
+
+
+def test_another_model_of_the_same_round_replaces_none(run_dir):
+    first = (run_dir / "model.safetensors").read_bytes()
+    keep_ended_models(run_dir)
+    second = first[:-1] + b"\0"
+    write_checkpoint(run_dir / "versions", 2, second)
+
+    for _ in range(2):
+        keep_ended_models(run_dir)
+
+    kept = read_files(run_dir / "ended")
+    assert (kept["round-2.safetensors"], kept["round-2-2.safetensors"]) == (first, second)
+    assert len(kept) == 3
+
+
+def test_a_run_that_was_only_interrupted_keeps_nothing(tmp_path):
+    run_dir = unpack(list_formats()[-1], "task-killed", tmp_path) / "run"
+    reopen_run(run_dir)
+    assert not (run_dir / "ended").exists()
