@@ -13,6 +13,7 @@ from tempfile import TemporaryFile
 from typing import TYPE_CHECKING
 
 from fedcore._util.files.fingerprint import hash_file
+from fedcore._util.text import shorten
 from fedcore.aggregation.tensors.model_file import (
     CheckedLayout,
     StoredFile,
@@ -25,6 +26,7 @@ from fedcore.aggregation.tensors.validation import PIECE_BYTES, Rejected, check_
 from fedcore.coordinator.errors import StartupError
 from fedcore.coordinator.storage.spool import SpoolFile, Upload
 from fedcore.protocol.auth.tokens import read_key
+from fedcore.protocol.sums import parse_totals
 from fedcore.runs.trackers import TrackerError, Trackers, find_trackers
 
 if TYPE_CHECKING:
@@ -34,6 +36,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.server.tls import ServerCertificate
 
 _INITIAL_FIELD = "spec.task.initialWeights"
+_MAX_PROBLEM_CHARS = 400
 _ADAPTER_NAME = re.compile(r"(\.modules_to_save)?\.default(?=\.|$)")
 
 
@@ -100,6 +103,7 @@ def _open_checked(path: Path, spool: Path) -> tuple[SpoolFile, CheckedLayout]:
             raise StartupError(
                 f"{_INITIAL_FIELD}: {path} cannot be used: {checked.reason}: {checked.detail}"
             )
+        _check_totals(path, checked.layout)
         if not has_half_precision(checked.layout):
             cleanup.pop_all()  # the file is used as it is, so it stays open
             return file, checked
@@ -110,6 +114,16 @@ def _open_checked(path: Path, spool: Path) -> tuple[SpoolFile, CheckedLayout]:
             copy = SpoolFile(os.dup(temporary.fileno()))
         widened = write_widened(StoredFile(checked, file.readinto_at), copy.write)
         return copy, CheckedLayout(replace(widened.layout, lineage=checked.layout.lineage))
+
+
+def _check_totals(path: Path, layout: Layout) -> None:
+    try:
+        parse_totals(layout.totals)
+    except ValueError as error:
+        problem = shorten(str(error), _MAX_PROBLEM_CHARS)
+        raise StartupError(
+            f"{_INITIAL_FIELD}: {path} cannot be used: fedcore.totals in its header: {problem}"
+        ) from None
 
 
 def merge_layouts(start: Layout, task: Layout) -> Layout:

@@ -6,7 +6,6 @@ that hold no lock. So these are converted whenever they are read.
 
 from __future__ import annotations
 
-import json
 import re
 from typing import TYPE_CHECKING, Any
 
@@ -49,23 +48,21 @@ def upgrade_seed(content: bytes) -> bytes:
     return dump_checked({"seed": secret.decode()}) if _PLAIN_SEED.fullmatch(secret) else content
 
 
-def upgrade_totals(text: str) -> str:
-    """Return the sums across sites in a model's header as format 2 has them.
+def upgrade_totals(totals: Any) -> Any:
+    """Return the parsed sums across sites in a model's header as format 2 has them.
 
     Format 1 gave each part of a sum a key. Anything else is returned unchanged.
     """
-    if '"is_float"' not in text:
-        return text
     try:
-        return json.dumps([new for old in json.loads(text) for new in _split_total(old)])
+        return [new for old in totals for new in _split_total(old)] or totals
     except (KeyError, TypeError, AttributeError):
-        return text  # its reader refuses it
+        return totals  # its reader accepts format 2, and refuses the rest
 
 
 def _split_total(total: dict[str, Any]) -> list[dict[str, Any]]:
     """Return a total without keys. A comparison of column names becomes a total of its own."""
     name = total["layout"]["name"]
-    totals = []
+    totals: list[dict[str, Any]] = []
     parts = []
     for part in total["layout"]["parts"]:
         if not part["key"].startswith(_COLUMN_NAMES):
@@ -75,5 +72,7 @@ def _split_total(total: dict[str, Any]) -> list[dict[str, Any]]:
         names_hash = int(part["key"].removeprefix(_COLUMN_NAMES), 16) << 8
         layout = {"name": f"{name.removesuffix(' mean')} columns", "parts": [{"shape": []}] * 2}
         workers = len(total["workers"])
-        totals.append(total | {"layout": layout, "values": [workers * names_hash, workers]})
+        # All comparisons in one total get the same name, so only the last can be looked up.
+        values = [workers * names_hash, workers]
+        totals = [{"layout": layout, "values": values, "workers": total["workers"]}]
     return [*totals, total | {"layout": {"name": name, "parts": parts}}]

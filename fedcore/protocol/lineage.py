@@ -11,6 +11,10 @@ from typing import Self
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from fedcore._util.process.log import log_event
+
+MAX_RECORD_CHARS = 128 * 1024
+"""In a file's header. Each of the `_MAX_KINDS` takes at most 105."""
 _MAX_KINDS = 1000
 _MAX_ROUNDS = 10**8
 
@@ -33,7 +37,7 @@ class Lineage(BaseModel):
     runs: int = Field(ge=0)
     complete: bool
     """False if the first of them started from a file whose cost is unknown."""
-    spent: list[NoisyRounds] = Field(max_length=_MAX_KINDS)
+    spent: list[NoisyRounds] = Field(max_length=_MAX_KINDS, fail_fast=True)
 
     @classmethod
     def empty(cls, *, complete: bool) -> Self:
@@ -43,6 +47,10 @@ class Lineage(BaseModel):
     @classmethod
     def of_start_file(cls, record: str) -> Self:
         """Parse the record in a file's header. Without a valid one, the cost is unknown."""
+        if len(record) > MAX_RECORD_CHARS:
+            problem = f"fedcore.privacy has more than {MAX_RECORD_CHARS} characters"
+            log_event("earlier_privacy_unknown", at="warning", problem=problem)
+            return cls.empty(complete=False)
         try:
             return cls.model_validate_json(record)
         except ValueError:

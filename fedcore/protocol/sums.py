@@ -13,7 +13,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Self
 
 from pydantic import Field, TypeAdapter, model_validator
+from pydantic_core import from_json
 
+from fedcore._util.json_size import has_more_collections, has_more_values
 from fedcore.protocol.format_1 import upgrade_totals
 from fedcore.protocol.messages import SumAnswer, SumOrder  # noqa: TC001 - pydantic reads the annotations
 from fedcore.protocol.wire import Message
@@ -26,6 +28,10 @@ MAX_VALUES = 10_000
 MAX_SUMS = 32
 MAX_PARTS = 256
 MAX_NAME_CHARS = 80
+MAX_TOTALS_COLLECTIONS = 20_000
+"""Lists and objects in the JSON of totals. `MAX_SUMS` with `MAX_PARTS` each have 16,545."""
+MAX_TOTALS_VALUES = 500_000
+"""All values in that JSON. Each sum lists its workers: this is enough for 32 sums of 14,000."""
 LARGEST_VALUE = 2.0**170
 """About 1.5e51. That leaves room for a million workers."""
 _ENTRY_BYTES = 48
@@ -36,7 +42,9 @@ _FRACTION_BITS = 192
 class SumPart(Message):
     """One array of a sum, without its values."""
 
-    shape: tuple[Annotated[int, Field(ge=0, le=MAX_VALUES)], ...] = Field(max_length=32)
+    shape: tuple[Annotated[int, Field(ge=0, le=MAX_VALUES)], ...] = Field(
+        max_length=32, fail_fast=True
+    )
 
     @property
     def size(self) -> int:
@@ -48,7 +56,7 @@ class SumLayout(Message):
     """What all workers have to agree on. It leaves unmasked, so it has no labels and no dtypes."""
 
     name: str = Field(min_length=1, max_length=MAX_NAME_CHARS)
-    parts: tuple[SumPart, ...] = Field(min_length=1, max_length=MAX_PARTS)
+    parts: tuple[SumPart, ...] = Field(min_length=1, max_length=MAX_PARTS, fail_fast=True)
 
     @property
     def size(self) -> int:
@@ -70,9 +78,9 @@ class Total(Message):
     """A sum that has been made."""
 
     layout: SumLayout
-    values: tuple[int | float, ...]
+    values: tuple[int | float, ...] = Field(fail_fast=True)
     """Those of all parts in turn, each in row-major order. Whole numbers are integers."""
-    workers: tuple[str, ...]
+    workers: tuple[str, ...] = Field(fail_fast=True)
     """Whose data is in it."""
 
     @model_validator(mode="after")
@@ -118,7 +126,7 @@ class TotalReply(Message):
     """With secure aggregation, once all have sent keys: for whom to mask the values."""
 
 
-_TOTALS: TypeAdapter[list[Total]] = TypeAdapter(list[Total])
+_TOTALS: TypeAdapter[list[Total]] = TypeAdapter(Annotated[list[Total], Field(fail_fast=True)])
 
 
 def dump_totals(totals: Iterable[Total]) -> str:
@@ -129,7 +137,15 @@ def dump_totals(totals: Iterable[Total]) -> str:
 
 def parse_totals(text: str | None) -> dict[str, Total]:
     """Undo `dump_totals`, and return the totals by name. Raise ValueError."""
-    totals = _TOTALS.validate_json(upgrade_totals(text)) if text else []
+    if not text:
+        return {}
+    # The text may fill the header of a model, so measure it before it is parsed.
+    if has_more_collections(text, MAX_TOTALS_COLLECTIONS):
+        raise ValueError(f"the totals have more than {MAX_TOTALS_COLLECTIONS} lists and objects")
+    if has_more_values(text, MAX_TOTALS_VALUES):
+        raise ValueError(f"the totals have more than {MAX_TOTALS_VALUES} JSON values")
+    # With `validate_json`, each error would have its own copy of the input.
+    totals = _TOTALS.validate_python(upgrade_totals(from_json(text)))
     return {total.layout.name: total for total in totals}
 
 
