@@ -13,22 +13,32 @@ import json
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Any
 
-from pydantic import BeforeValidator, InstanceOf, TypeAdapter, ValidationError
+from pydantic import BeforeValidator, FailFast, InstanceOf, TypeAdapter, ValidationError
 
 from fedcore._util.files.fingerprint import fingerprint
 from fedcore._util.installation import ExtensionError, load_extension
+from fedcore._util.json_size import has_more_values
 from fedcore._util.process.log import log_event
 from fedcore.engine.inputs_and_effects import ChangeSpec, EndJob, GiveUpWorker, Input, ReviveWorker
+from fedcore.protocol.messages import MAX_WORKERS
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.start_model import ModelLocation  # noqa: TC001 - pydantic reads the annotations
 from fedcore.spec import API_VERSION, KIND, FederatedJob
 from fedcore.spec.loading import InvalidJobError, Problem, load_job, parse_job
+from fedcore.spec.loading.errors import invalid_file
 
 if TYPE_CHECKING:
     from pathlib import Path
 
+MAX_INPUT_BYTES = 4 * 2**20
+"""A job file has up to 1 MiB, and a hub indents it and adds the defaults."""
+MAX_INPUT_VALUES = 120_000
+"""Those of the largest job file, and room for its defaults and the supervisor's instructions."""
+
 
 def _split_indexes(text: object) -> list[str]:
+    if str(text).count(",") > MAX_WORKERS:
+        raise ValueError(f"lists more than {MAX_WORKERS} workers")
     return [index for index in str(text).split(",") if index.strip()]
 
 
@@ -47,7 +57,7 @@ class JobInput:
     job: InstanceOf[FederatedJob]
     uid: str = ""
     generation: int = 0
-    gone: Annotated[frozenset[int], BeforeValidator(_split_indexes)] = frozenset()
+    gone: Annotated[frozenset[int], FailFast(), BeforeValidator(_split_indexes)] = frozenset()
     """Indexes of workers that will not be restarted again."""
     gone_cause: SupervisorCause | None = None
     """Why the most recent of those workers will not be restarted."""
@@ -126,13 +136,25 @@ def _read_supervisor_json(path: Path) -> dict[str, Any] | None:
     if path.suffix != ".json":
         return None
     try:
-        data = json.loads(path.read_text(encoding="utf-8"))
-    except (OSError, ValueError):
+        data = json.loads(_read_bounded_json(path))
+    except (OSError, ValueError, RecursionError):
         return None  # `load_job` reports the problem
     # A plain FederatedJob has metadata.
     if isinstance(data, dict) and "spec" in data and "metadata" not in data:
         return data
     return None
+
+
+def _read_bounded_json(path: Path) -> str:
+    """Return the text of a JSON file, or raise `InvalidJobError` if it is too costly to parse."""
+    with path.open("rb") as file:
+        content = file.read(MAX_INPUT_BYTES + 1)
+    if len(content) > MAX_INPUT_BYTES:
+        raise invalid_file(path.name, f"larger than {MAX_INPUT_BYTES // 2**20} MiB")
+    text = content.decode()
+    if has_more_values(text, MAX_INPUT_VALUES):
+        raise invalid_file(path.name, f"more than {MAX_INPUT_VALUES} values")
+    return text
 
 
 def _load_plain_job(path: Path) -> FederatedJob:

@@ -54,6 +54,11 @@ def explain(error: ErrorDetails, draft: Draft) -> Iterator[tuple[FieldPath, str]
         yield path, _explain_value(error, expected, as_written)
 
 
+def explain_entries(entries: int, expected: schema.Schema) -> str:
+    """Return the error of a list or a mapping that has too many entries."""
+    return f"{count(entries, 'entry', 'entries')}; allowed: {schema.allowed(expected)}"
+
+
 def _explain_value(error: ErrorDetails, expected: schema.Schema, text: str | None) -> str:
     """Return what is wrong with a value, and what is allowed. ``text`` is how it was written."""
     value = error["input"]
@@ -68,7 +73,7 @@ def _explain_value(error: ErrorDetails, expected: schema.Schema, text: str | Non
         case "string_too_short":
             problem = "empty"
         case "too_long":
-            problem = count(len(value), "entry", "entries")
+            return explain_entries(len(value), expected)
         case "literal_error" if isinstance(value, str):
             choices = expected.get("enum") or [expected.get("const", "")]
             suggestion = schema.closest_word(value, choices)

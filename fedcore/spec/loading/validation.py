@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from pydantic import ValidationError
@@ -10,8 +11,8 @@ from pydantic import ValidationError
 from fedcore.spec import API_VERSION, KIND, FederatedJob
 from fedcore.spec import field_schema as schema
 from fedcore.spec.loading.draft import Draft, is_within
-from fedcore.spec.loading.error_messages import explain, show_value, suggest
-from fedcore.spec.loading.errors import InvalidJobError, Problem, invalid_file
+from fedcore.spec.loading.error_messages import explain, explain_entries, show_value, suggest
+from fedcore.spec.loading.errors import MAX_PROBLEMS, InvalidJobError, Problem, invalid_file
 from fedcore.spec.pod_checks import POD_SPEC_FIELDS
 
 if TYPE_CHECKING:
@@ -19,6 +20,8 @@ if TYPE_CHECKING:
 
     from fedcore.spec.field_schema import FieldPath
 
+_MAX_LISTED_ERRORS = 20_000
+"""pydantic can only list all of its errors, and each takes about 1 KB."""
 _SERVER_METADATA = (
     "creationTimestamp",
     "deletionGracePeriodSeconds",
@@ -62,13 +65,20 @@ def check_draft(draft: Draft) -> FederatedJob:
         # Strict, because the API server does not accept "5" for 5 either.
         job = FederatedJob.model_validate_json(json.dumps(data, allow_nan=False), strict=True)
     except ValidationError as error:
-        for details in error.errors(include_url=False, include_input=True):
-            _add_validation_error(draft, details)
+        _add_validation_errors(draft, error)
     except (TypeError, ValueError, RecursionError) as error:
         draft.add((), f"cannot be represented as JSON: {error}")
     if job is None or draft.problems:
         raise InvalidJobError(draft.problems)
     return job
+
+
+def _add_validation_errors(draft: Draft, error: ValidationError) -> None:
+    if error.error_count() > _MAX_LISTED_ERRORS:
+        draft.add((), f"more than {MAX_PROBLEMS} errors: {error.error_count()} values are invalid")
+        return
+    for details in error.errors(include_url=False, include_input=True):
+        _add_validation_error(draft, details)
 
 
 def _add_validation_error(draft: Draft, error: ErrorDetails) -> None:
@@ -118,6 +128,7 @@ def _check_is_job(draft: Draft) -> None:
 def _drop_unknown_fields(draft: Draft, value: Any, path: FieldPath) -> Any:
     """Return a value without unknown fields at any depth, and add an error for each of them."""
     expected = schema.at(path)
+    value = _drop_excess_entries(draft, value, path, expected)
     if isinstance(value, list) and "items" in expected:
         return [
             _drop_unknown_fields(draft, item, (*path, position))
@@ -138,6 +149,22 @@ def _drop_unknown_fields(draft: Draft, value: Any, path: FieldPath) -> Any:
         else:
             _refuse_field(draft, path, str(name), value, field_names)
     return result
+
+
+def _drop_excess_entries(draft: Draft, value: Any, path: FieldPath, expected: schema.Schema) -> Any:
+    """Cut a list or a mapping that is too long, and add an error for it.
+
+    pydantic would record the errors of all entries before it looks at their number.
+    """
+    if not isinstance(value, list | dict):
+        return value
+    max_entries = expected.get("maxItems" if isinstance(value, list) else "maxProperties")
+    if max_entries is None or len(value) <= max_entries:
+        return value
+    draft.add(path, explain_entries(len(value), expected))
+    if isinstance(value, list):
+        return value[:max_entries]
+    return dict(islice(value.items(), max_entries))
 
 
 def _find_pod_field(parent: FieldPath, name: str) -> str | None:
