@@ -1,6 +1,7 @@
 """Exceptions of federations.
 
 ValueError
+├── OfferTooLargeError     an offer exceeds the limit on its size
 ├── SiteStoreError         a site cannot read or write its store
 └── ProtocolMismatchError  a hub and a site have different protocols of a built-in analysis
 """
@@ -10,6 +11,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from fedcore.version import build_version
+
+
+class OfferTooLargeError(ValueError):
+    """An offer exceeds `fedcore_studies.federation.offers.MAX_OFFER_BYTES`."""
 
 
 class SiteStoreError(ValueError):

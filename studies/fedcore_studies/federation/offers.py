@@ -37,6 +37,7 @@ from fedcore.spec.analyses import find_protocol
 from fedcore.spec.literals import MAX_PARAMETER_CHARS
 from fedcore.spec.sections.task import REQUIREMENT
 from fedcore_studies.disclosure_level import has_custom_strategy
+from fedcore_studies.federation.errors import OfferTooLargeError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -132,6 +133,7 @@ def _parse_settings(settings: Mapping[str, str]) -> dict[str, Any]:
 
 
 _SiteName = Annotated[str, Field(max_length=45, pattern=r"^[a-z][a-z0-9-]*$")]
+_SiteNames = Annotated[tuple[_SiteName, ...], Field(max_length=MAX_WORKERS, fail_fast=True)]
 _Slot = Annotated[int, Field(ge=0, lt=MAX_WORKERS)]
 _StudyKey = Annotated[str, Field(max_length=128)]
 _Uid = Annotated[str, Field(max_length=64)]
@@ -157,7 +159,7 @@ class Partner(_Message):
     """A site of a job with secure aggregation."""
 
     name: _SiteName
-    indexes: tuple[_Slot, ...]
+    indexes: tuple[_Slot, ...] = Field(fail_fast=True)
     public_key: str | None = None
     """None if the organizer does not have it yet."""
 
@@ -167,7 +169,7 @@ class CohortTerms(_Message):
 
     workers: int = Field(ge=1, le=MAX_WORKERS)
     """Number of slots in the job. Those that belong to no site are the organizer's."""
-    sites: tuple[Partner, ...]
+    sites: tuple[Partner, ...] = Field(fail_fast=True)
     """All sites, including the one that gets the offer."""
     smallest: int
     """The minimum number of organizations in a sum."""
@@ -252,7 +254,7 @@ class _Request(_Message):
         # A stored offer has to stay valid when the site sets `contested`, and after an upgrade.
         text = self.model_dump_json(exclude={"contested"}, exclude_defaults=True)
         if len(text.encode()) > MAX_OFFER_BYTES:
-            raise ValueError(f"an offer may have at most {MAX_OFFER_BYTES} bytes")
+            raise OfferTooLargeError(f"an offer may have at most {MAX_OFFER_BYTES} bytes")
         return self
 
     @property
@@ -339,12 +341,12 @@ class Offer(_Request):
     """Path of the job's coordinator, relative to the hub's URL."""
     coordinator_key: str
     """Public key of the coordinator."""
-    indexes: tuple[_Slot, ...]
+    indexes: tuple[_Slot, ...] = Field(fail_fast=True)
     """The site's worker slots in the job."""
-    sites: tuple[_SiteName, ...] = Field((), max_length=MAX_WORKERS)
+    sites: _SiteNames = ()
     """The sites that train, according to the hub. With secure aggregation, ``cohort`` is binding
     instead."""
-    validation_sites: tuple[_SiteName, ...] = Field((), max_length=MAX_WORKERS)
+    validation_sites: _SiteNames = ()
     metrics: tuple[Annotated[str, Field(max_length=128)], ...] = Field((), max_length=256)
     """Metrics that the organizer asks for, by the names that the task reports."""
     main_metric: str | None = Field(None, max_length=128)
@@ -386,7 +388,9 @@ class Offer(_Request):
     """Whether a job with terms sets ``task.stallSeconds``."""
     custom_strategy: bool = False
     """Whether the job has a strategy other than that of a built-in analysis."""
-    methods: tuple[Annotated[str, Field(max_length=64, pattern=r"^\w+$")], ...] = ()
+    methods: tuple[Annotated[str, Field(max_length=64, pattern=r"^\w+$")], ...] = Field(
+        (), fail_fast=True
+    )
     """Methods of the task that the job's strategy may call. Empty if it has no strategy."""
     masked: bool = False
     """Whether the job uses secure aggregation, so that the coordinator learns only the sum of the
@@ -402,9 +406,9 @@ class Offer(_Request):
     """For a built-in analysis, its `fedcore.spec.analyses.BuiltInAnalysis.protocol` at the hub."""
     submitted: float = 0.0
     """Seconds since 1970. Sites that cannot run all jobs at once use it to agree on an order."""
-    pending: tuple[_SiteName, ...] = Field((), max_length=MAX_WORKERS)
+    pending: _SiteNames = ()
     """Sites that have not reported that they are ready."""
-    suspended: tuple[_SiteName, ...] = Field((), max_length=MAX_WORKERS)
+    suspended: _SiteNames = ()
     """Sites that the organizer excludes."""
     phase: str = Field("", max_length=32)
     stopped: bool = False

@@ -180,3 +180,12 @@ def test_each_field_of_an_offer_is_bounded(offer, field, value):
 def test_so_is_the_offer_as_a_whole(offer, change, why):
     with pytest.raises(ValueError, match=why):
         Offer.model_validate(offer.model_dump() | change)
+
+
+def test_an_offer_that_is_too_large_spoils_no_other(hospital, offer):
+    padding = {"seed.a": "x" * 2 * MAX_OFFER_BYTES}
+    large = offer.model_copy(update={"uid": "u2", "settings": padding})
+    token = asking(hospital)
+    refused, accepted = read_offers(HUB.public, token, sign_offers(HUB, token, [large, offer]))
+    assert refused == UnreadableOffer("u2", "study", "an offer may have at most 524288 bytes")
+    assert accepted == offer
