@@ -65,6 +65,7 @@ from fedcore_studies.federation.offers import (
     MAX_JOBS,
     MAX_OPEN_OFFERS,
     MAX_REASON_CHARS,
+    MAX_RESULTS_BYTES,
     QUEUED,
     Offer,
     OfferedProject,
@@ -87,7 +88,10 @@ _CHECK_SECONDS = 10.0
 """How often to look for renewed certificates."""
 _MAX_CONNECTIONS = 2000
 """Half of HAProxy's, so that polls leave room for workers."""
-_OVER_QUOTA = "not offered yet: other offers fill this namespace's share at the site"
+_OVER_QUOTA = (
+    "not offered yet: other offers fill this namespace's share at the site, which gets "
+    f"{MAX_OPEN_OFFERS} offers and {MAX_RESULTS_BYTES // 2**20} MiB from all namespaces"
+)
 _FRESH = timedelta(seconds=15)
 """After this long without a report, a site may be talking to another replica."""
 _ENDED_FOR = timedelta(days=30)

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.files.fingerprint import fingerprint
 from fedcore._util.files.sync import write_atomically
 from fedcore._util.installation import is_analysis
-from fedcore._util.process.log import log_event, log_failure
+from fedcore._util.process.log import log_event, log_failure, log_repeated
 from fedcore._util.process.ports import LOOPBACK
 from fedcore._util.text import first_names, one_line
 from fedcore.coordinator.main import EXIT_FAILED, EXIT_TERMINATED, EXIT_USAGE
@@ -50,7 +50,7 @@ from fedcore_studies.federation.offering import (
     make_offer,
     make_study_request,
 )
-from fedcore_studies.federation.offers import DELIVERING, MAX_JOBS, Offer
+from fedcore_studies.federation.offers import DELIVERING, MAX_JOBS, MAX_RESULTS_BYTES, Offer
 from fedcore_studies.federation.standing import SiteAnswer, Standing
 
 if TYPE_CHECKING:
@@ -274,6 +274,9 @@ class HubRunner:
             if site in request.terms.all_sites and time.time() < request.terms.ends_at:
                 with self._surviving(f"study {name}"):
                     quota.add(make_study_request(request.study, site, keys, uid=request.uid))
+        if quota.is_exceeded:
+            limit = f"a site gets at most {MAX_JOBS} offers, of {MAX_RESULTS_BYTES // 2**20} MiB"
+            log_repeated("offers_waiting", site, problem=f"{limit} in all")
         return quota.offers
 
     def _is_offered(self, job: ServedJob, site: str) -> bool:

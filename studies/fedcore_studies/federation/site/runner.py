@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 from fedcore._util.files.fingerprint import fingerprint
 from fedcore._util.files.guarded_path import GuardedPath
 from fedcore._util.files.lock import lock_file
-from fedcore._util.process.log import log_event, log_failure
+from fedcore._util.process.log import log_event, log_failure, log_repeated
 from fedcore.protocol.run_files import MODEL, RESULTS, SITE_REPORT
 from fedcore.shipping.errors import ProjectError
 from fedcore_studies.analyses.cohort.files import mapping_file
@@ -387,6 +387,8 @@ class SiteRunner:
         state_before = agent.state
         plan = agent.decide(self._observe(), time.time())
         _log_changes(self._plan.state, plan.state)
+        for quota in sorted(plan.full_quotas - self._plan.full_quotas):
+            log_repeated("offers_ignored", "", hub=quota.hub_url, problem=str(quota))
         self._plan = plan
         problem = agent.storage_problem
         self._log_problem("storage_failed", problem.detail if problem else "")

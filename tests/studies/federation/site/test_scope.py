@@ -31,7 +31,7 @@ def test_a_hub_cannot_use_or_detect_a_dataset_that_is_not_offered_to_it(site):
     assert all(report == site.reports[0] for report in site.reports)
 
 
-def test_offers_that_nobody_has_approved_take_limited_space(site, monkeypatch):
+def test_offers_that_nobody_has_approved_take_limited_space(site, monkeypatch, capsys):
     """security-unapproved-offers-fill-the-disk."""
     monkeypatch.setattr("fedcore_studies.federation.site.agent.lifecycle.MAX_OPEN_OFFERS", 2)
     site.look()
@@ -50,6 +50,7 @@ def test_offers_that_nobody_has_approved_take_limited_space(site, monkeypatch):
     for number in range(4, 8):
         site.offer(*site.offers, make_offer(str(number), number))
     assert len(list(site.state_dir.rglob("*.gz"))) == len(site.steward.site().jobs) == 2
+    assert capsys.readouterr().err.count("at most 2 offers to which it has not agreed") == 1
 
     assert site.offer() is None
     assert set(site.state_dir.rglob("*")) - before == {site.state_dir / "audit.jsonl"}

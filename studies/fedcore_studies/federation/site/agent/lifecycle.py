@@ -17,6 +17,7 @@ from fedcore_studies.federation.site.agent.observation import (
     SiteWorkerEnded,
     TrialEnded,
 )
+from fedcore_studies.federation.site.agent.plan import FullQuota
 from fedcore_studies.federation.site.causes import CauseKind, VerdictCause
 from fedcore_studies.federation.site.inspection import (
     Inspection,
@@ -229,6 +230,8 @@ def _take_requests(
         return list(known.values())
 
     requests = [offer for offer in observed.offers[hub.key] if isinstance(offer, StudyRequest)]
+    if len(requests) > MAX_OPEN_OFFERS:
+        plan.full_quotas.add(FullQuota(hub.url, "open", MAX_OPEN_OFFERS))
     by_id = {request_id(hub.key, request): request for request in requests[:MAX_OPEN_OFFERS]}
     records = []
     for name, request in by_id.items():
@@ -273,6 +276,8 @@ def _take_jobs(plan: SitePlan, observed: SiteObservation, hub: HubAddress) -> No
             if _accept_new(plan, observed, job):
                 state.jobs.append(job)
                 _update(plan, observed, job, hub, offer)
+        else:
+            plan.full_quotas.add(FullQuota(hub.url, "open", MAX_OPEN_OFFERS))
 
 
 def _accept_new(plan: SitePlan, observed: SiteObservation, record: OfferRecord) -> bool:
@@ -289,8 +294,11 @@ def _spend_quota(plan: SitePlan, record: OfferRecord) -> bool:
     by_namespace = state.changes_today.get(record.hub.key, {})
     changes = by_namespace.get(record.offer.namespace, 0)
     if changes >= MAX_CHANGES_PER_DAY:
+        plan.full_quotas.add(FullQuota(record.hub.url, "namespace", MAX_CHANGES_PER_DAY))
         return False
-    if sum(by_namespace.values()) >= _QUOTAS_PER_HUB * MAX_CHANGES_PER_DAY:
+    max_hub_changes = _QUOTAS_PER_HUB * MAX_CHANGES_PER_DAY
+    if sum(by_namespace.values()) >= max_hub_changes:
+        plan.full_quotas.add(FullQuota(record.hub.url, "hub", max_hub_changes))
         return False
     by_namespace = by_namespace | {record.offer.namespace: changes + 1}
     state.changes_today = state.changes_today | {record.hub.key: by_namespace}

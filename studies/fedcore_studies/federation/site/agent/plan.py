@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from fedcore_studies.federation.site.gate.audit import audit_time
 
@@ -55,6 +55,23 @@ class JobProcesses(NamedTuple):
     """If False, those that are running continue, but no other is started."""
 
 
+class FullQuota(NamedTuple):
+    """A limit because of which the site ignores some offers of a hub."""
+
+    hub_url: str
+    kind: Literal["open", "namespace", "hub"]
+    """The offers without an approval, or the day's changes of a namespace or of the whole hub."""
+    limit: int
+
+    def __str__(self) -> str:
+        counted = {
+            "open": "offers to which it has not agreed",
+            "namespace": "new or changed offers of one namespace in a day",
+            "hub": "new or changed offers of one hub in a day",
+        }
+        return f"the site takes at most {self.limit} {counted[self.kind]}"
+
+
 @dataclass(slots=True)
 class SitePlan:
     """The result of a pass. Jobs are named by ID, and hubs by key."""
@@ -84,6 +101,7 @@ class SitePlan:
     downloads: dict[str, list[WantedFile]] = field(default_factory=dict)
     notices: list[str] = field(default_factory=list)
     """New questions for the steward. They quote neither the data nor a hub's free text."""
+    full_quotas: set[FullQuota] = field(default_factory=set)
 
     def log(self, event: AuditEvent, record: OfferRecord | None, **fields: Any) -> None:
         """Add a line for the audit log."""
