@@ -81,7 +81,8 @@ class RequestBody:
                 f"the body ended after {self.received} of {self.length} bytes"
             )
         chunk = self._unread[:max_bytes]
-        self._unread = self._unread[max_bytes:]
+        # Even an empty view would keep the whole chunk in memory while the next is awaited.
+        self._unread = self._unread[max_bytes:] or memoryview(b"")
         self.received += len(chunk)
         self._budget.earn(len(chunk))
         return chunk
@@ -132,8 +133,11 @@ class RequestBody:
                 return self._connection.take_unread_at_close()
             if isinstance(error, TimeoutError):
                 self._connection.report_refusal("stalled")
+                pace = self._connection.limits.pace
                 raise StalledError(
-                    f"only {self.received} of {self.length} bytes arrived in time"
+                    f"only {self.received} of {self.length} bytes arrived in time; after "
+                    f"{pace.grace_seconds:g} s, the lowest rate is {pace.bytes_per_second:.0f} "
+                    "bytes per second"
                 ) from None
             raise
         self._budget.spend(clock() - began)

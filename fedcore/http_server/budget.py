@@ -38,6 +38,18 @@ class _ConnectionGroup(Generic[_Connection]):
     def __init__(self) -> None:
         self.usage: dict[_Connection, _ConnectionUsage] = {}
         self.bytes_by_owner: Counter[str] = Counter()
+        self.count_by_owner: Counter[str] = Counter()
+
+    def add(self, connection: _Connection, owner: str) -> None:
+        self.usage[connection] = _ConnectionUsage(owner)
+        self.count_by_owner[owner] += 1
+
+    def remove(self, connection: _Connection) -> None:
+        self.set_body_bytes(connection, 0)
+        owner = self.usage.pop(connection).owner
+        self.count_by_owner[owner] -= 1
+        if not self.count_by_owner[owner]:
+            del self.count_by_owner[owner]
 
     def set_body_bytes(self, connection: _Connection, size_bytes: int) -> None:
         usage = self.usage[connection]
@@ -46,14 +58,12 @@ class _ConnectionGroup(Generic[_Connection]):
         if not self.bytes_by_owner[usage.owner]:
             del self.bytes_by_owner[usage.owner]
 
-    def count_by_owner(self) -> Counter[str]:
-        return Counter(usage.owner for usage in self.usage.values())
-
     def oldest_of_largest_owner(self) -> _Connection | None:
-        counts = self.count_by_owner()
-        return max(
-            self.usage, key=lambda connection: counts[self.usage[connection].owner], default=None
-        )
+        largest_count = max(self.count_by_owner.values(), default=0)
+        for connection, usage in self.usage.items():
+            if self.count_by_owner[usage.owner] == largest_count:
+                return connection
+        return None
 
 
 class ConnectionBudget(Generic[_Connection]):
@@ -72,20 +82,19 @@ class ConnectionBudget(Generic[_Connection]):
     def charge_to_address(self, connection: _Connection, address: str) -> None:
         """Charge a connection to an IP address, in place of any earlier owner."""
         self.discard(connection)
-        self._unauthenticated.usage[connection] = _ConnectionUsage(_network_of(address))
+        self._unauthenticated.add(connection, _network_of(address))
 
     def charge_to_client(self, connection: _Connection, client: str) -> None:
         """Charge a connection to an authenticated client, unless it has been discarded."""
         if self._group_of(connection) is not None:
             self.discard(connection)
-            self._authenticated.usage[connection] = _ConnectionUsage(client)
+            self._authenticated.add(connection, client)
 
     def discard(self, connection: _Connection) -> None:
         """Forget a connection, and release its memory."""
         group = self._group_of(connection)
         if group is not None:
-            group.set_body_bytes(connection, 0)
-            del group.usage[connection]
+            group.remove(connection)
 
     def reserve(self, connection: _Connection, size_bytes: int) -> None:
         """Record how much of a connection's body is now in memory.
@@ -105,12 +114,14 @@ class ConnectionBudget(Generic[_Connection]):
 
         owner = group.usage[connection].owner
         if group.bytes_by_owner[owner] + size_bytes > self._limits.owner_bytes:
-            raise _busy("too many unfinished requests from this client")
+            limit = f"they may have {self._limits.owner_bytes} bytes"
+            raise _busy(f"too many unfinished requests from this client; {limit}")
         # Clients are limited in number, but addresses are not.
         if group is self._unauthenticated:
             total_bytes = group.bytes_by_owner.total() + size_bytes
             if total_bytes > self._limits.anonymous_bytes:
-                raise _busy("too many requests without a credential")
+                limit = f"they may have {self._limits.anonymous_bytes} bytes"
+                raise _busy(f"too many requests without a credential; {limit}")
         group.set_body_bytes(connection, size_bytes)
 
     def next_unauthenticated_to_evict(self) -> _Connection | None:
@@ -124,7 +135,7 @@ class ConnectionBudget(Generic[_Connection]):
         """Return the connection that a full server should close; None if it has to wait."""
         # Each client gets an equal share, and all unauthenticated clients together get one more.
         # So no number of addresses can reduce a client's share.
-        by_client = self._authenticated.count_by_owner()
+        by_client = self._authenticated.count_by_owner
         connections = by_client.total() + self.unauthenticated
         share = max(connections / (len(by_client) + 1), _MIN_SHARE)
         if max(by_client.values(), default=0) > share:

@@ -37,7 +37,10 @@ if TYPE_CHECKING:
 
 _TLS_HANDSHAKE = b"\x16"
 """First byte of every TLS connection. No HTTP request starts with it."""
-_TIMED_OUT = b"HTTP/1.1 408 Request Timeout\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
+_TIMED_OUT = (
+    b"HTTP/1.1 408 Request Timeout\r\nContent-Type: application/json\r\n"
+    b"Content-Length: %d\r\nConnection: close\r\n\r\n"
+)
 _HEAD_TOO_LONG = (
     b"HTTP/1.1 431 Request Header Fields Too Large\r\nContent-Type: application/json\r\n"
     b"Content-Length: %d\r\nConnection: close\r\n\r\n"
@@ -430,7 +433,9 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
         if self._is_arriving:
             self.report_refusal("stalled")
             if self.transport is not None:
-                self.transport.write(_TIMED_OUT)
+                message = f"the request headers took more than {self.limits.head_seconds:g} s"
+                body = HttpError(408, message).body
+                self.transport.write(_TIMED_OUT % len(body) + body)
         self.abort()
 
     def _reader_timed_out(self) -> None:

@@ -198,11 +198,12 @@ class HttpServer:
     def _wait_for_room(self) -> None:
         """Leave new clients in the backlog until there is room, and try to make some."""
         self._stop_accepting()
-        self._evict(self._budget.next_to_evict())
+        self._evict(self._budget.next_to_evict(), f"{self._max_connections} connections")
 
     def _add_connection(self, sock: socket.socket, address: str) -> None:
         if self._budget.unauthenticated >= self._max_unauthenticated:
-            self._evict(self._budget.next_unauthenticated_to_evict())
+            limit = f"{self._max_unauthenticated} connections without a credential"
+            self._evict(self._budget.next_unauthenticated_to_evict(), limit)
         sock.setblocking(False)
         connection = ClientConnection(self._context, sock, address)
         self._budget.charge_to_address(connection, address)
@@ -218,9 +219,10 @@ class HttpServer:
             self._report_failure("connection_failed", error, connection.address)
         self._start_accepting()
 
-    def _evict(self, connection: ClientConnection | None) -> None:
+    def _evict(self, connection: ClientConnection | None, limit: str) -> None:
         if connection is None:
             return
+        log_repeated("connection_evicted", "", address=connection.address, limit=limit)
         self._budget.discard(connection)
         connection.report_refusal("busy")
         connection.abort()
@@ -273,7 +275,8 @@ class HttpServer:
         """Return the response to a route's exception, and log one that is a bug."""
         match error:
             case HttpError():
-                return error
+                # Its traceback would keep what the route has read until the garbage collector runs.
+                return error.with_traceback(None)
             case StalledError():
                 message = f"the request is too slow: {error}"
                 return HttpError(408, message, body=json_refusal("stalled", message))

@@ -14,6 +14,7 @@ from __future__ import annotations
 import binascii
 import math
 import re
+import weakref
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 from xml.parsers.expat import ExpatError
@@ -204,7 +205,9 @@ class CallParser:
         InvalidXmlError
             The parser can no longer be used.
         """
-        self._document.feed(data)
+        view = memoryview(data)
+        for start in range(0, len(view), _CALL_PIECE_BYTES):
+            self._document.feed(view[start : start + _CALL_PIECE_BYTES])
 
     def credential(self) -> Credential | None:
         """Return the caller's credential, or None if it has not arrived yet.
@@ -239,6 +242,8 @@ class CallParser:
 
 _REGISTER = "fedcore.register"
 _PIECE_BYTES = 64 * 1024
+_CALL_PIECE_BYTES = 8 * 1024
+"""Expat keeps two buffers of the size of its largest piece, and a server has many parsers."""
 
 
 def _read_response(body: bytes) -> _DocumentReader:
@@ -283,6 +288,10 @@ class _Document:
         # Without this, Expat passes text on for each line and each 8 KiB.
         self._expat._parser.buffer_text = True  # type: ignore[attr-defined] # noqa: SLF001
         self._expat._parser.buffer_size = _PIECE_BYTES  # type: ignore[attr-defined] # noqa: SLF001
+        # Expat and its handlers refer to each other until the document's end. So a refused call
+        # would stay in memory until the garbage collector runs.
+        release = weakref.finalize(self, vars(self._expat).clear)
+        release.atexit = False  # a daemon thread may still be parsing
 
     def feed(self, data: bytes | bytearray | memoryview) -> None:
         events_before = self.reader.events
