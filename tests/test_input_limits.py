@@ -11,12 +11,10 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
-import numpy as np
 import pytest
-import safetensors.numpy
 
 from support import warm
-from support.input_limits.cases import Command, Repeated, command_environment, list_excesses
+from support.input_limits.cases import Command, command_environment, list_excesses
 from support.input_limits.servers import CoordinatorServer
 from support.input_limits.table import LIMITS
 from support.limits import HANG_SECONDS
@@ -76,7 +74,12 @@ def answer(case, size, folder):
 @pytest.mark.parametrize(
     ("limit", "case"),
     [
-        pytest.param(limit, case, id=f"{name}: {case.name}")
+        pytest.param(
+            limit,
+            case,
+            id=f"{name}: {case.name}",
+            marks=[pytest.mark.linux] if case.needs_linux else [],
+        )
         for name, limit in LIMITS.items()
         for case in limit.cases
     ],
@@ -87,15 +90,6 @@ def test_an_input_beyond_a_limit_gets_a_short_refusal_that_names_it(limit, case,
         refusal = answer(case, excess.size, tmp_path / excess.label)
         assert excess.says in refusal, excess.label
         assert len(refusal) < MAX_REFUSAL_CHARS
-
-
-@pytest.mark.slow
-def test_a_large_model_is_not_sent_in_a_response(tmp_path):
-    weights = safetensors.numpy.save({"w": np.zeros(2**21, np.float32)})
-    with closing(CoordinatorServer(tmp_path, warm.start)) as server:
-        session = server.initialize(Repeated(weights, b"", 0))
-        version = server.await_order(session)["base"]["version"]
-        assert "at most 8388608; download it" in server.call("fedcore.weights", session, version)
 
 
 @pytest.mark.slow

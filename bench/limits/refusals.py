@@ -1,6 +1,6 @@
 """Measure the refusals of tests/support/input_limits, each in a new process with capped resources.
 
-The control is the same case with a small, valid input. Only the process that reads the input
+The control is the same case with a valid input. Only the process that reads the input
 counts: the command or the server, not the client.
 """
 
@@ -24,6 +24,8 @@ from tests.support.input_limits.table import LIMITS
 from tests.support.memory import resident
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from tests.support.input_limits.cases import Case
 
 ALLOWED_CPU_SECONDS = 2.0
@@ -38,13 +40,17 @@ class _Reading(NamedTuple):
     peak_mb: float
 
 
-def measure_refusals(rows: str) -> dict[str, Any]:
+def measure_refusals(rows: Sequence[str]) -> dict[str, Any]:
     """Return the worst costs above a valid input, and the inputs that miss the target."""
     # Each thread of a numerical library would reserve address space.
     os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1", POLARS_MAX_THREADS="1")
-    limits = {name: limit for name, limit in LIMITS.items() if rows in name and limit.cases}
-    if not limits:
-        raise SystemExit(f'no row of docs/reference/limits.md with "{rows}" has a case')
+    with_cases = {name: limit for name, limit in LIMITS.items() if limit.cases}
+    for text in rows:
+        if not any(text in name for name in with_cases):
+            raise SystemExit(f'no row of docs/reference/limits.md with "{text}" has a case')
+    limits = {
+        name: limit for name, limit in with_cases.items() if any(text in name for text in rows)
+    }
 
     extra_seconds = {}
     extra_mb = {}

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.csv_text import format_csv, write_csv_rows
 from fedcore._util.files.sync import write_atomically
+from fedcore._util.process.log import log_event
 from fedcore.protocol.events import (
     Event,
     format_time,
@@ -20,7 +21,13 @@ from fedcore.protocol.run_files import (
     UPDATES,
 )
 from fedcore.runs.client_results import ClientResults
-from fedcore.runs.csv_tables import ROUND_COLUMNS, UPDATE_COLUMNS, TableRow, Tables
+from fedcore.runs.csv_tables import (
+    MAX_METRIC_COLUMNS,
+    ROUND_COLUMNS,
+    UPDATE_COLUMNS,
+    TableRow,
+    Tables,
+)
 from fedcore.runs.event_reader import read_events
 
 if TYPE_CHECKING:
@@ -74,9 +81,13 @@ class TableFiles:
 
     def feed(self, *events: Event) -> list[TableRow]:
         """Append the rows that these events complete, and return them."""
+        had_overflowed = self._tables.has_overflowed
         rows = []
         for event in events:
             rows += self._tables.feed(event)
+        if self._tables.has_overflowed and not had_overflowed:
+            problem = f"a table has room for {MAX_METRIC_COLUMNS} metrics; see {EVENTS} for others"
+            log_event("metrics_without_column", at="warning", problem=problem)
         self._write(rows)
         for table in {row.table for row in rows}:
             self._files[table].flush()

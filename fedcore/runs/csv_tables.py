@@ -98,7 +98,7 @@ _COUNT_COLUMN_BY_RESULT = {
 }
 _COUNT_COLUMNS = ("late", "duplicate", "rejected", "lost", "deadlines_missed")
 _EVAL_PREFIX = "eval_"
-_MAX_METRIC_COLUMNS = 100
+MAX_METRIC_COLUMNS = 100
 _MAX_NAME_CHARS = 128
 
 
@@ -128,9 +128,11 @@ class _MetricColumns:
     def __init__(self, fixed: Sequence[str], prefix: str) -> None:
         self._prefix = prefix
         self._taken = set(fixed)
-        self._limit = len(fixed) + _MAX_METRIC_COLUMNS
+        self._limit = len(fixed) + MAX_METRIC_COLUMNS
         self._columns = {(False, name): prefix + name for name in ("accuracy", "loss")}
         """By whether the metric is from training, and its name."""
+        self.has_overflowed = False
+        """Whether a metric has found no room."""
 
     def add(self, names: Iterable[str], *, training: bool = False, main: str | None = None) -> None:
         """Add columns for new names. The main metric gets one even if the table is full."""
@@ -138,7 +140,10 @@ class _MetricColumns:
         for name in main_first(new_names, main):
             is_valid = 0 < len(name) <= _MAX_NAME_CHARS and name.isprintable()
             has_room = len(self._taken) < self._limit or name == main
-            if not (is_valid and has_room):
+            if not is_valid:
+                continue
+            if not has_room:
+                self.has_overflowed = True
                 continue
             column = TRAIN_PREFIX + name if training else self._evaluation_column(name)
             while column in self._taken:
@@ -321,6 +326,11 @@ class Tables:
             case _:
                 self._note_disturbance(event)
         return []
+
+    @property
+    def has_overflowed(self) -> bool:
+        """Whether a metric is missing from a table because of `MAX_METRIC_COLUMNS`."""
+        return self._round_columns.has_overflowed or self._update_columns.has_overflowed
 
     def incomplete(self) -> list[TableRow]:
         """Return the rows that are not complete yet, for the report of a run that has not ended."""

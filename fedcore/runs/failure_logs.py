@@ -9,6 +9,7 @@ import re
 from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.files.sync import write_atomically
+from fedcore._util.process.log import log_repeated
 from fedcore._util.text import printable_lines
 from fedcore.protocol.messages import MAX_LOG_BYTES
 from fedcore.protocol.run_files import FAILURE_LOGS
@@ -48,6 +49,9 @@ def store_failure_log(run_dir: Path, attempt: WorkerAttempt, log: bytes) -> bool
     folder = run_dir / FAILURE_LOGS
     folder.mkdir(exist_ok=True)
     write_atomically(folder / f"{attempt}.log", _clean(log), mode=0o640)
+    # A worker cuts its log itself, so one that fills the limit has lost its beginning too.
+    if len(log) >= MAX_LOG_BYTES:
+        log_repeated("log_cut", "", log=str(attempt), kept_bytes=MAX_LOG_BYTES)
 
     # Delete the worker's earlier log, and the oldest of the others if there are too many.
     for stored in of_worker:
@@ -55,6 +59,7 @@ def store_failure_log(run_dir: Path, attempt: WorkerAttempt, log: bytes) -> bool
     newest_first = sorted(files.values(), key=lambda file: file.stat().st_mtime_ns, reverse=True)
     for file in newest_first[MAX_LOGS - 1 :]:
         file.unlink()
+        log_repeated("log_deleted", "", log=file.stem, kept_logs=MAX_LOGS)
     return True
 
 

@@ -2,21 +2,38 @@
 
 from __future__ import annotations
 
+import select
+from contextlib import ExitStack, suppress
+
 from fedcore.coordinator.server.limits import Limits
 from fedcore.http_server import limits as http_limits
 from fedcore.protocol import messages, xmlrpc
 
-from .cases import Case, Limit, Repeated
-from .servers import FILLER, CoordinatorServer, call_of_size, repeat_in_call
+from ..limits import HANG_SECONDS  # noqa: TID252 - benchmarks import this package by another name
+from .cases import Case, FunctionCall, Limit, Repeated
+from .servers import (
+    FILLER,
+    CoordinatorServer,
+    PatientCoordinator,
+    call_of_size,
+    client_of_peer,
+    read_response,
+    repeat_in_call,
+)
 
 _SERVER = Limits()
 _TESTS = "coordinator/server/test_server.py"
+_STALLED_CALL_BYTES = 64 * 1024
 SUBMIT_TOO_LARGE = "at most 26214400 are allowed"
-_ONLY_SUBMIT = "only fedcore.submit may have more than 1048576"
+ONLY_SUBMIT = "only fedcore.submit may have more than 1048576"
 
 
 def coordinator_case(name, send, says, *outer, **options):
     return Case(name, None, says, *outer, server=CoordinatorServer, send=send, **options)
+
+
+def _crowd_case(name, send, says, **options):
+    return Case(name, None, says, server=PatientCoordinator, send=send, **options)
 
 
 def _long_header(server, size):
@@ -105,6 +122,80 @@ def _many_samples(server, samples):
     return str(server.call("fedcore.register", server.hello(str(samples))))
 
 
+def _slow_head(server, missing_bytes):
+    request = b"GET /healthz HTTP/1.1\r\nHost: a\r\n\r\n"
+    return server.exchange(Repeated(request[: len(request) - missing_bytes], b"", 0)).decode()
+
+
+def _send_unfinished(sock, call, missing_bytes):
+    head = b"POST /RPC2 HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % call.size_bytes
+    body = b"".join(call.beginning())
+    with suppress(OSError):  # refused halfway: the response is in the receive buffer
+        sock.sendall(head + body[: len(body) - missing_bytes])
+
+
+def _stalled_body(server, missing_bytes):
+    """Send all but the end of a call, and wait."""
+    call = call_of_size("fedcore.leave", [server.register(), FILLER], _STALLED_CALL_BYTES)
+    with server.connect() as sock:
+        _send_unfinished(sock, call, missing_bytes)
+        return read_response(sock).decode()
+
+
+def _first_response(sockets):
+    responses = select.poll()
+    by_descriptor = {sock.fileno(): sock for sock in sockets}
+    for descriptor in by_descriptor:
+        responses.register(descriptor, select.POLLIN)
+    (descriptor, _), *_ = responses.poll(1000 * HANG_SECONDS)
+    return read_response(by_descriptor[descriptor]).decode()
+
+
+def _leave_unfinished(server, call, size, sources):
+    """Begin calls of this size in all, each on a new connection, and return the first response."""
+    if size < call.size_bytes:
+        return str(server.post(call))
+    with ExitStack() as stack:
+        sockets = []
+        for number in range(size // (call.size_bytes - 1) + 1):
+            sockets.append(stack.enter_context(server.connect(sources[number % len(sources)])))
+            _send_unfinished(sockets[-1], call, missing_bytes=1)
+        return _first_response(sockets)
+
+
+def _unfinished_of_worker(server, size):
+    call = call_of_size("fedcore.leave", [server.register(), FILLER], _SERVER.rpc_bytes)
+    return _leave_unfinished(server, call, size, ["127.0.0.1"])
+
+
+def _unfinished_without_credential(server, size):
+    call = call_of_size("fedcore.challenge", [FILLER], _SERVER.early_bytes)
+    # No address reaches its own limit.
+    return _leave_unfinished(server, call, size, [f"127.0.0.{host}" for host in range(1, 17)])
+
+
+def _many_connections(server, connections):
+    """Open connections and send nothing."""
+    http_limits.raise_file_limit()
+    with ExitStack() as stack:
+        for _ in range(connections):
+            stack.enter_context(server.connect())
+        # The server accepts connections in their order, so it has then seen all of them.
+        answer = _slow_head(server, 0)
+        return answer if connections == 1 else server.await_line("connection_evicted")
+
+
+def _read_response(folder):
+    with client_of_peer(folder / "response") as client:
+        client.call("fedcore.next_task", ("session", 0.0))
+
+
+def _long_response(folder, size):
+    head, _, tail = xmlrpc.encode_response("FILLER").partition(b"FILLER")
+    Repeated.of_size(size, head, b"x", tail).write(folder / "response")
+    return FunctionCall(_read_response)
+
+
 LIMITS = {
     "Headers of a request": Limit(
         _SERVER.head_bytes,
@@ -116,8 +207,8 @@ LIMITS = {
     "A call": Limit(
         _SERVER.rpc_bytes,
         (
-            coordinator_case("leave", _long_call, _ONLY_SUBMIT, SUBMIT_TOO_LARGE, 25 * 2**20),
-            coordinator_case("keep_log", _long_log, _ONLY_SUBMIT, SUBMIT_TOO_LARGE, valid=2**20),
+            coordinator_case("leave", _long_call, ONLY_SUBMIT, SUBMIT_TOO_LARGE, 25 * 2**20),
+            coordinator_case("keep_log", _long_log, ONLY_SUBMIT, SUBMIT_TOO_LARGE, valid=2**20),
         ),
     ),
     "A call of `fedcore.submit`": Limit(
@@ -173,31 +264,68 @@ LIMITS = {
         (coordinator_case("register", _many_samples, "less than or equal to 536870911"),),
     ),
     "Time for the headers": Limit(
-        _SERVER.head_seconds, shown_by=f"{_TESTS}::test_slow_head_loses_the_connection"
+        _SERVER.head_seconds,
+        (
+            coordinator_case(
+                "unfinished", _slow_head, "took more than 10 s", sizes={"endless": 2}, valid=0
+            ),
+        ),
     ),
     "Lowest rate of a body": Limit(
-        _SERVER.pace.bytes_per_second, shown_by=f"{_TESTS}::test_slow_upload_is_stopped"
+        _SERVER.pace.bytes_per_second,
+        (
+            coordinator_case(
+                "stalled",
+                _stalled_body,
+                "lowest rate is 65536 bytes per second",
+                # In the first 10 s, 655 bytes are a thousandth of the rate.
+                sizes={"the last byte": 1, "thousandfold": _STALLED_CALL_BYTES - 655},
+                valid=0,
+            ),
+        ),
     ),
     "Time before that rate applies": Limit(
         _SERVER.pace.grace_seconds,
-        shown_by="http_server/test_limits.py::test_a_transfer_at_half_the_minimum_rate_runs_out_of_time",
+        (
+            coordinator_case(
+                "no body",
+                _stalled_body,
+                "after 10 s",
+                sizes={"endless": _STALLED_CALL_BYTES},
+                valid=0,
+            ),
+        ),
     ),
     "Idle time between requests": Limit(
         _SERVER.idle_seconds,
         shown_by=f"{_TESTS}::test_a_known_client_may_idle_but_not_send_a_head_slowly",
     ),
     "Unfinished calls of one client": Limit(
-        _SERVER.owner_bytes, shown_by=f"{_TESTS}::test_a_workers_unfinished_calls_are_bounded"
+        _SERVER.owner_bytes,
+        (_crowd_case("a worker", _unfinished_of_worker, "may have 8388608 bytes", factor=20),),
     ),
     "Unfinished calls of all clients without a credential": Limit(
-        _SERVER.anonymous_bytes, shown_by=f"{_TESTS}::test_anonymous_bytes_are_bounded_over_all"
+        _SERVER.anonymous_bytes,
+        (
+            _crowd_case(
+                "addresses",
+                _unfinished_without_credential,
+                "may have 33554432 bytes",
+                factor=3,
+                needs_linux=True,
+            ),
+        ),
     ),
     "Connections without a credential": Limit(
         http_limits._MAX_UNAUTHENTICATED,
-        shown_by=f"{_TESTS}::test_a_flood_from_one_address_displaces_only_itself",
+        (
+            _crowd_case(
+                "silent", _many_connections, "2048 connections without a credential", factor=3
+            ),
+        ),
     ),
     "A response to a worker": Limit(
         messages.MAX_ANSWER_BYTES,
-        shown_by="worker/test_distrust.py::test_a_value_out_of_bounds_ends_the_worker_and_is_named",
+        (Case("text", _long_response, "longer than 2097152 bytes"),),
     ),
 }

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from contextlib import redirect_stderr
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -14,6 +16,7 @@ if TYPE_CHECKING:
 FAR = 1000
 WRITTEN_BYTES = 32 * 2**20
 """More than any reader accepts at once. The rest of a file is a hole, and of a request unsent."""
+_LOG_END_BYTES = 4000
 
 
 class Repeated(NamedTuple):
@@ -59,14 +62,34 @@ class FunctionCall(NamedTuple):
     """For input that reaches FedCore in the middle of a job: the function that reads it."""
 
     function: Callable[[Path], object]
-    """Gets the case's folder. It has to be picklable."""
+    """Gets the case's folder. It has to be picklable. It returns a text if that is its answer."""
 
     def answer(self, folder: Path) -> str:
-        try:
-            self.function(folder)
-        except Exception as error:  # noqa: BLE001 - the test compares its text
-            return f"{type(error).__name__}: {error}"
-        return ""
+        """Return the end of the function's log, and then its answer or its error."""
+        log_path = folder / "stderr"
+        with log_path.open("w", encoding="utf-8") as log, redirect_stderr(log):
+            try:
+                result = self.function(folder)
+            except Exception as error:  # noqa: BLE001 - the test compares its text
+                result = f"{type(error).__name__}: {error}"
+        with log_path.open("rb") as file:
+            file.seek(max(os.fstat(file.fileno()).st_size - _LOG_END_BYTES, 0))
+            log_end = file.read().decode(errors="replace")
+        return log_end + (result if isinstance(result, str) else "")
+
+
+def call_with_size(function: Callable[[Path], object]) -> Callable[[Path, int], FunctionCall]:
+    """Return the ``prepare`` of a function that makes its own input, after `read_size`."""
+
+    def prepare(folder: Path, size: int) -> FunctionCall:
+        (folder / "size").write_text(str(size))
+        return FunctionCall(function)
+
+    return prepare
+
+
+def read_size(folder: Path) -> int:
+    return int((folder / "size").read_text())
 
 
 @dataclass(frozen=True)
@@ -84,8 +107,13 @@ class Case:
     """With ``outer_says``: about the largest input that gets past that other limit."""
     excess: int = 1
     """How much counts as a little too much."""
+    factor: int = FAR
+    """Less than `FAR` if all of the excess takes real time, sockets or disk space."""
+    sizes: dict[str, int] | None = None
+    """By label, the inputs to use instead, for a limit that no larger number exceeds."""
     valid: int = 1
     """The size of an input that is accepted."""
+    needs_linux: bool = False
     server: type[Server] | None = None
     send: Callable[[Server, int], str] | None = None
     """Sends an input of this size to the server, and returns its answer."""
@@ -98,8 +126,7 @@ class Limit:
     value: float
     cases: tuple[Case, ...] = ()
     shown_by: str = ""
-    """The test of a limit that takes time, many clients or a long history to reach, or that cuts
-    an input instead of refusing it."""
+    """The test of a limit without a case. It lowers the limit, which takes long to reach."""
 
 
 class Excess(NamedTuple):
@@ -111,9 +138,12 @@ class Excess(NamedTuple):
 
 
 def list_excesses(limit: Limit, case: Case) -> list[Excess]:
+    if case.sizes is not None:
+        return [Excess(label, size, case.says) for label, size in case.sizes.items()]
+    far = "thousandfold" if case.factor == FAR else f"{case.factor}-fold"
     excesses = [
         Excess("a little", int(limit.value) + case.excess, case.says),
-        Excess("thousandfold", int(limit.value) * FAR, case.outer_says or case.says),
+        Excess(far, int(limit.value) * case.factor, case.outer_says or case.says),
     ]
     if case.largest is not None:
         excesses.append(Excess("largest", case.largest, case.says))

@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 
 from fedcore._util.files import yaml_size
+from fedcore.coordinator import job_file
 from fedcore.jobs.sweep.settings import MAX_RUNS
 from fedcore.spec.literals import MAX_PARAMETER_CHARS
 from fedcore.spec.loading.errors import MAX_PROBLEMS
 from fedcore.spec.loading.files import MAX_FILE_BYTES
 from fedcore.spec.variable_references import MAX_EXPANDED_CHARS
 
-from .cases import Case, Command, Limit, Repeated
+from .cases import Case, Command, FunctionCall, Limit, Repeated
 
 JOB = b"""\
 apiVersion: fedcore.dev/v1alpha1
@@ -26,6 +27,10 @@ spec:
 """
 _IN_TEMPLATE = JOB + b"    template:\n      metadata:\n        x: "
 _TEMPLATE_DEPTH = 5
+_JOB_INPUT = (
+    b'{"name":"case","spec":{"rounds":1,"task":{"entrypoint":"a:b"},"workers":{"replicas":1}}'
+)
+_INPUT_TOO_LARGE = "larger than 4 MiB"
 _VALIDATE = Command(["validate", "job.yaml"])
 _FILE_TOO_LARGE = "larger than 1 MiB"
 
@@ -148,6 +153,40 @@ def _many_seeds(folder, seeds):
 
 
 _TOO_MUCH_TEXT = "more than 1048576 characters once the aliases (*name) are expanded"
+
+
+def _read_job_input(folder):
+    job_file.read_job_input(folder / "job.json")
+
+
+def _in_job_input(folder, **sections):
+    job_input = json.loads(_JOB_INPUT + b"}")
+    job_input["spec"] |= sections
+    (folder / "job.json").write_text(json.dumps(job_input))
+    return FunctionCall(_read_job_input)
+
+
+def _wrong_categories(folder, errors):
+    """Give no variable more categories than it may have."""
+    counts = [min(errors - done, 250) for done in range(0, errors, 250)]
+    variables = {f"x{number}": {"categories": [0] * count} for number, count in enumerate(counts)}
+    return _in_job_input(folder, study={"codebook": {"variables": variables}})
+
+
+def _empty_sites(folder, sites):
+    return _in_job_input(folder, workers={"replicas": 1, "sites": [{}] * sites})
+
+
+def _long_job_input(folder, size):
+    Repeated.of_size(size, _JOB_INPUT, b" ", b"}").write(folder / "job.json")
+    return FunctionCall(_read_job_input)
+
+
+def _many_input_values(folder, values):
+    Repeated(_JOB_INPUT + b',"other":[', b"{},", values, b"0]}").write(folder / "job.json")
+    return FunctionCall(_read_job_input)
+
+
 LIMITS = {
     "Size of a file of settings": Limit(
         MAX_FILE_BYTES,
@@ -183,13 +222,33 @@ LIMITS = {
         MAX_EXPANDED_CHARS, (Case("references", _referring_variables, "allowed: 131072 in all"),)
     ),
     "Errors of one file": Limit(
-        MAX_PROBLEMS, (Case("unknown fields", _unknown_fields, "more than 20 errors", valid=0),)
+        MAX_PROBLEMS,
+        (
+            Case("unknown fields", _unknown_fields, "more than 20 errors", valid=0),
+            Case("categories", _wrong_categories, "more than 20 errors", largest=115_000),
+            Case("sites", _empty_sites, "entries; allowed:", sizes={"largest": 119_000}),
+        ),
     ),
     "Runs of a sweep": Limit(
         MAX_RUNS,
         (
             Case("--grid", _grid_of_runs, "a sweep may have 10000"),
             Case("--seeds", _many_seeds, "a sweep may have 10000"),
+        ),
+    ),
+    "The file in which a hub or the operator gives a coordinator its job": Limit(
+        job_file.MAX_INPUT_BYTES, (Case("spaces", _long_job_input, _INPUT_TOO_LARGE),)
+    ),
+    "Values in that file": Limit(
+        job_file.MAX_INPUT_VALUES,
+        (
+            Case(
+                "objects",
+                _many_input_values,
+                "more than 120000 values",
+                _INPUT_TOO_LARGE,
+                1_390_000,
+            ),
         ),
     ),
 }

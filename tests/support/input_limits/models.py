@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
+import os
 
 from fedcore.aggregation.tensors import safetensors_header as header
 from fedcore.aggregation.tensors import validation
-from fedcore.protocol.messages import INLINE_LIMIT_BYTES, MAX_MODEL_BYTES
+from fedcore.coordinator.input_files import open_initial
+from fedcore.protocol import lineage, sums
+from fedcore.protocol.messages import INLINE_LIMIT_BYTES, MAX_MODEL_BYTES, Base
 
 from .calls import coordinator_case
-from .cases import WRITTEN_BYTES, Limit, Repeated
+from .cases import WRITTEN_BYTES, Case, FunctionCall, Limit, Repeated, call_with_size, read_size
 
 _ENTRY = b'{"dtype":"F32","shape":[1],"data_offsets":[0,4]}'
 _HEADER_TOO_LARGE = "more than 16777216 bytes"
@@ -78,6 +81,54 @@ def _long_update_header(server, excess):
     return server.upload(session, _padded(2 * _MODEL_HEADER_BYTES + excess))
 
 
+def _open_start_file(folder):
+    start = open_initial(folder / "start.safetensors", folder / "spool")
+    os.close(start.file.descriptor)
+    lineage.Lineage.of_start_file(start.checked.layout.lineage)
+
+
+def _in_start_file(key, make_text):
+    """Return the ``prepare`` of a start file with an entry in ``__metadata__``."""
+
+    def prepare(folder, size):
+        head, unit, times, tail = make_text(size)
+        head, unit, tail = (part.replace(b'"', b'\\"') for part in (head, unit, tail))
+        opening = b'{"w":%s,"__metadata__":{"%s":"' % (_ENTRY, key)
+        _as_file(Repeated(opening + head, unit, times, tail + b'"}}')).write(
+            folder / "start.safetensors"
+        )
+        return FunctionCall(_open_start_file)
+
+    return prepare
+
+
+def _totals_with(unit):
+    """Return the ``prepare`` of totals in which an unknown member is a long list."""
+    head = b'[{"layout":{"name":"a","parts":[{"shape":[]}]},"values":[1],"workers":[],"other":['
+    return _in_start_file(
+        b"fedcore.totals", lambda size: Repeated(head, unit + b",", size, unit + b"]}]")
+    )
+
+
+def _long_lineage(chars):
+    head = b'{"runs":0,"complete":true,"spent":[],"other":['
+    return Repeated(head, b"[0],", max(-(-(chars - len(head)) // 4), 0), b"0]}")
+
+
+def _large_model_in_response(server, size):
+    values = -(-size // 4)
+    text = b'{"w":{"dtype":"F32","shape":[%d],"data_offsets":[0,%d]}}' % (values, 4 * values)
+    prefix = len(text).to_bytes(header.PREFIX_BYTES, "little")
+    session = server.initialize(Repeated(prefix + text, bytes(4), values))
+    version = server.await_order(session)["base"]["version"]
+    answer = server.call("fedcore.weights", session, version)
+    return answer if isinstance(answer, str) else ""
+
+
+def _read_order(folder):
+    Base.model_validate({"id": "a", "version": 1, "href": "/", "bytes": str(read_size(folder))})
+
+
 LIMITS = {
     "The header of a safetensors file": Limit(
         header.MAX_HEADER_BYTES, (coordinator_case("spaces", _long_header, _HEADER_TOO_LARGE),)
@@ -100,6 +151,42 @@ LIMITS = {
             ),
         ),
     ),
+    "Lists and objects in `fedcore.totals`": Limit(
+        sums.MAX_TOTALS_COLLECTIONS,
+        (
+            Case(
+                "objects",
+                _totals_with(b"{}"),
+                "more than 20000 lists and objects",
+                _HEADER_TOO_LARGE,
+                _FULL_BYTES // 3,
+            ),
+        ),
+    ),
+    "JSON values in `fedcore.totals`": Limit(
+        sums.MAX_TOTALS_VALUES,
+        (
+            Case(
+                "numbers",
+                _totals_with(b"0"),
+                "more than 500000 JSON values",
+                _HEADER_TOO_LARGE,
+                _FULL_BYTES // 2,
+            ),
+        ),
+    ),
+    "`fedcore.privacy` in a start file": Limit(
+        lineage.MAX_RECORD_CHARS,
+        (
+            Case(
+                "lists",
+                _in_start_file(b"fedcore.privacy", _long_lineage),
+                "more than 131072 characters",
+                _HEADER_TOO_LARGE,
+                _FULL_BYTES,
+            ),
+        ),
+    ),
     "The header of an update, beyond twice that of the global model": Limit(
         validation._HEADER_SLACK_BYTES,
         (
@@ -110,10 +197,14 @@ LIMITS = {
     ),
     "A model in the response to `fedcore.weights`": Limit(
         INLINE_LIMIT_BYTES,
-        shown_by="test_input_limits.py::test_a_large_model_is_not_sent_in_a_response",
+        (
+            coordinator_case(
+                "zeros", _large_model_in_response, "at most 8388608; download it", factor=4
+            ),
+        ),
     ),
     "A model that a worker downloads": Limit(
         MAX_MODEL_BYTES,
-        shown_by="worker/test_distrust.py::test_a_value_out_of_bounds_ends_the_worker_and_is_named",
+        (Case("an order", call_with_size(_read_order), "less than or equal to 1099511627776"),),
     ),
 }

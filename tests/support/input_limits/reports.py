@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import base64
 import json
 
 from fedcore.metrics import classes, detection, statistic
 from fedcore.protocol import messages, sums
+from fedcore.protocol.events import UpdateReceived
+from fedcore.protocol.reasons import Result
 from fedcore.runs import csv_tables, failure_logs
+from fedcore.runs.csv_files import TableFiles
 
-from .calls import coordinator_case
-from .cases import Case, FunctionCall, Limit
+from .calls import ONLY_SUBMIT, coordinator_case
+from .cases import Case, Limit, call_with_size, read_size
 from .models import SMALLEST_MODEL
 
 _TOO_MANY_ELEMENTS = "more than 20000 elements"
@@ -40,19 +44,21 @@ def _statistics(shape, size):
 
 
 def _name_a_class(folder):
-    classes.empty_statistic("dice", ["x" * int((folder / "size").read_text())])
+    classes.empty_statistic("dice", ["x" * read_size(folder)])
 
 
 def _name_classes(folder):
-    classes.empty_statistic("dice", map(str, range(int((folder / "size").read_text()))))
+    classes.empty_statistic("dice", map(str, range(read_size(folder))))
 
 
-def call_with_size(function):
-    def prepare(folder, size):
-        (folder / "size").write_text(str(size))
-        return FunctionCall(function)
-
-    return prepare
+def _fill_table(folder):
+    """Write updates, each with as many new metrics as a report may have."""
+    metrics = read_size(folder)
+    with TableFiles(folder) as files:
+        for first in range(0, metrics, messages.MAX_METRICS):
+            names = map(str, range(first, min(first + messages.MAX_METRICS, metrics)))
+            values = dict.fromkeys(names, 1.0)
+            files.feed(UpdateReceived(round=1, worker="a", result=Result.ACCEPTED, metrics=values))
 
 
 def _ask_for_sum(server, name="a", shapes=((),)):
@@ -70,6 +76,32 @@ def _many_parts(server, parts):
 
 def _long_sum_name(server, chars):
     return _ask_for_sum(server, name="x" * chars)
+
+
+def _many_sums(server, count):
+    """Make one sum after the other, until the coordinator no longer asks for values."""
+    session = server.register(samples=0)
+    values = base64.b64encode(sums.pack_values([1])).decode()
+    for number in range(count):
+        question = {"layout": {"name": f"sum-{number}", "parts": [{"shape": []}]}}
+        reply = server.call("fedcore.sum", session, question)
+        if not reply["wants_contribution"]:
+            return server.await_line("a job may make")
+        server.call(
+            "fedcore.sum", session, question | {"attempt": reply["attempt"], "values": values}
+        )
+    return ""
+
+
+def _long_log(server, size):
+    answer = server.call("fedcore.keep_log", server.token, b"x" * size)
+    is_cut = answer == {} and size >= messages.MAX_LOG_BYTES
+    return server.await_line("log_cut") if is_cut else str(answer)
+
+
+def _store_logs(folder):
+    for index in range(read_size(folder)):
+        failure_logs.store_failure_log(folder, failure_logs.WorkerAttempt(index, 1), b"a line\n")
 
 
 LIMITS = {
@@ -101,11 +133,11 @@ LIMITS = {
         ),
     ),
     "Columns of metrics in a run's table": Limit(
-        csv_tables._MAX_METRIC_COLUMNS,
-        shown_by="runs/test_directory.py::test_no_name_of_a_metric_damages_a_table",
+        csv_tables.MAX_METRIC_COLUMNS,
+        (Case("updates", call_with_size(_fill_table), "room for 100 metrics", valid=100),),
     ),
     "Sums across sites in a job": Limit(
-        sums.MAX_SUMS, shown_by="sums/test_jobs.py::test_a_job_may_make_only_so_many_sums"
+        sums.MAX_SUMS, (coordinator_case("numbers", _many_sums, "may make 32 sums", valid=32),)
     ),
     "Values of all these sums": Limit(
         sums.MAX_VALUES,
@@ -120,9 +152,10 @@ LIMITS = {
     ),
     "The log of a failed worker": Limit(
         messages.MAX_LOG_BYTES,
-        shown_by="test_input_limits.py::test_the_end_of_a_long_log_is_kept",
+        (coordinator_case("text", _long_log, "kept_bytes=16384", ONLY_SUBMIT, 750_000),),
     ),
     "Such logs of a run": Limit(
-        failure_logs.MAX_LOGS, shown_by="runs/test_failure_logs.py::test_the_oldest_log_makes_room"
+        failure_logs.MAX_LOGS,
+        (Case("workers", call_with_size(_store_logs), "kept_logs=100", factor=5, valid=100),),
     ),
 }

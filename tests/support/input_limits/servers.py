@@ -7,14 +7,17 @@ import json
 import socket
 import subprocess
 import sys
-from contextlib import closing, suppress
+import threading
+from contextlib import closing, contextmanager, suppress
+from http.server import BaseHTTPRequestHandler, HTTPServer
 
+from fedcore.client.transport.http import HttpClient
 from fedcore.protocol.auth.tokens import make_token
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import PROTOCOL
 from fedcore.protocol.xmlrpc import encode_call, parse_response
 
-from ..limits import HANG_SECONDS  # noqa: TID252 - benchmarks import this package by another name
+from ..limits import HANG_SECONDS, NEVER_SECONDS  # noqa: TID252 - benchmarks import this package by another name
 from ..ports import free_port  # noqa: TID252
 from .cases import Repeated
 from .job_files import write_project
@@ -34,10 +37,39 @@ def call_of_size(method, params, size_bytes, filler=b"x"):
     return Repeated.of_size(size_bytes, head, filler, tail)
 
 
+@contextmanager
+def client_of_peer(response_file):
+    """Yield FedCore's client, whose next call a thread answers with the content of a file."""
+
+    class Peer(BaseHTTPRequestHandler):
+        def do_POST(self):
+            self.rfile.read(int(self.headers["Content-Length"]))
+            self.send_response_only(200)
+            self.send_header("Content-Length", str(response_file.stat().st_size))
+            self.end_headers()
+            with response_file.open("rb") as file, suppress(OSError):  # refused halfway
+                self.connection.sendfile(file)
+
+    with HTTPServer(("127.0.0.1", 0), Peer) as peer:
+        thread = threading.Thread(target=peer.handle_request, daemon=True)
+        thread.start()
+        with closing(HttpClient(f"http://127.0.0.1:{peer.server_port}", None)) as client:
+            yield client
+        thread.join(HANG_SECONDS)
+
+
+def read_response(sock):
+    """Return the body of the next response."""
+    with closing(http.client.HTTPResponse(sock)) as response:
+        response.begin()
+        return response.read(response.length)
+
+
 class Server:
     """A process of ``fedcore``. ``start`` does what `subprocess.Popen` does."""
 
     rpc_path = "/RPC2"
+    program = ("-m", "fedcore.cli.main")
     port: int
 
     def __init__(self, folder, start):
@@ -47,16 +79,20 @@ class Server:
     def run(self, words, ready):
         """Start the process, and return the first line of its output that has a word."""
         self.process = self._start(
-            [sys.executable, "-P", "-m", "fedcore.cli.main", *words],
+            [sys.executable, "-P", *self.program, *words],
             cwd=self.folder,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
         )
+        return self.await_line(ready)
+
+    def await_line(self, words):
+        """Return the next line of the process's output that has these words."""
         lines = []
         for line in self.process.stdout:
             lines.append(line)
-            if ready in line:
+            if words in line:
                 return line
         raise AssertionError("".join(lines))
 
@@ -65,8 +101,8 @@ class Server:
         self.process.wait(HANG_SECONDS)
         self.process.stdout.close()
 
-    def connect(self):
-        return socket.create_connection(("127.0.0.1", self.port), HANG_SECONDS)
+    def connect(self, source="127.0.0.1"):
+        return socket.create_connection(("127.0.0.1", self.port), HANG_SECONDS, (source, 0))
 
     def exchange(self, request):
         """Send a whole request, and return the body of the response."""
@@ -74,9 +110,7 @@ class Server:
             with suppress(OSError):  # refused halfway: the response is in the receive buffer
                 for piece in request.beginning():
                     sock.sendall(piece)
-            with closing(http.client.HTTPResponse(sock)) as response:
-                response.begin()
-                return response.read(response.length)
+            return read_response(sock)
 
     def request(self, line, body, *headers):
         lines = [f"{line} HTTP/1.1", f"Host: 127.0.0.1:{self.port}", *headers]
@@ -143,3 +177,20 @@ class CoordinatorServer(Server):
         if "base" in order:
             headers.append(f"Fedcore-Base: {order['base']['id']}")
         return self.request(f"PUT /v1/uploads/{order.get('round', 0)}", body, *headers).decode()
+
+
+_WITHOUT_TIMEOUTS = f"""
+from fedcore.cli.main import main
+from fedcore.coordinator.server.limits import Limits
+from fedcore.http_server.limits import MinimumRate
+
+pace = MinimumRate(grace_seconds={NEVER_SECONDS})
+Limits.__init__.__kwdefaults__.update(head_seconds={NEVER_SECONDS}, pace=pace)
+main()
+"""
+
+
+class PatientCoordinator(CoordinatorServer):
+    """Times no client out, so that even a slow machine gets many of them to wait at once."""
+
+    program = ("-c", _WITHOUT_TIMEOUTS)

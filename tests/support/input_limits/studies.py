@@ -11,19 +11,22 @@ from urllib.parse import urlsplit
 from fedcore._util.files.guarded_path import GuardedPath
 from fedcore.client.transport.http import HttpClient
 from fedcore.http_server.budget import SMALL_BODY_BYTES
+from fedcore.tasks import Context
 from fedcore_studies import gateway
 from fedcore_studies.analyses.expressions import parser
 from fedcore_studies.analyses.regression import formula
 from fedcore_studies.federation import invitation, offers, site_endpoint
 from fedcore_studies.federation.console import server as console
 from fedcore_studies.federation.site import inspection, job_folder
-from fedcore_studies.federation.site.agent import lifecycle
 from fedcore_studies.federation.site.gate import hub_watcher
 from fedcore_studies.federation.site.identity import prove_identity
 from fedcore_studies.sandbox import channel, process
+from fedcore_studies.sandbox.settings import SandboxSettings
+from fedcore_studies.sandbox.start import start_task
 
 from ..local_federation import LocalFederation  # noqa: TID252 - benchmarks import this package by another name
-from .cases import Case, Command, FunctionCall, Limit, Repeated
+from .cases import Case, Command, FunctionCall, Limit, Repeated, call_with_size, read_size
+from .offers import LIMITS as OFFER_LIMITS
 from .projects import gzipped_zeros
 from .servers import FILLER, Server, call_of_size, repeat_in_call
 
@@ -31,6 +34,17 @@ _SITE = "a"
 _TESTS = "studies/federation"
 _CALL_TOO_LARGE = "at most 2097152 are allowed"
 _TOO_LONG = "longer than 4000 characters"
+_PRINTING_TASK = """
+class Task:
+    def __init__(self, context):
+        for _ in range(0, {size}, 4000):
+            print("x" * 3999)
+
+    def samples(self):
+        return 40
+
+    def train(self, weights, work): ...
+"""
 
 
 class HubServer(Server):
@@ -131,6 +145,15 @@ def _long_message(folder, size):
     return FunctionCall(_read_message)
 
 
+def _print_in_sandbox(folder):
+    """Start a real child. Its output takes the same way with and without confinement."""
+    for name in "project", "state":
+        (folder / name).mkdir()
+    (folder / "project/task.py").write_text(_PRINTING_TASK.format(size=read_size(folder)))
+    context = Context(0, 1, 0, job_dir=folder / "project", state_dir=folder / "state")
+    start_task("task:Task", SandboxSettings(enabled=False), [], context)
+
+
 def _parse_expression(folder):
     parser.parse_expression((folder / "text").read_text())
 
@@ -184,25 +207,7 @@ LIMITS = {
             ),
         ),
     ),
-    "An offer": Limit(
-        offers.MAX_OFFER_BYTES, shown_by=f"{_TESTS}/test_offers.py::test_so_is_the_offer_as_a_whole"
-    ),
-    "Offers of one hub to which a site has not agreed": Limit(
-        offers.MAX_OPEN_OFFERS,
-        shown_by=f"{_TESTS}/site/test_scope.py::test_offers_that_nobody_has_approved_take_limited_space",
-    ),
-    "New or changed offers of one namespace in a day": Limit(
-        lifecycle.MAX_CHANGES_PER_DAY,
-        shown_by=f"{_TESTS}/site/agent/test_studies.py::test_a_tenant_cannot_use_up_the_changes_of_another",
-    ),
-    "The same of one hub": Limit(
-        lifecycle._QUOTAS_PER_HUB * lifecycle.MAX_CHANGES_PER_DAY,
-        shown_by=f"{_TESTS}/site/agent/test_studies.py::test_each_hub_has_its_own_quotas",
-    ),
-    "All offers of a hub to one site": Limit(
-        offers.MAX_RESULTS_BYTES,
-        shown_by="studies/test_gateway.py::test_a_namespace_cannot_displace_the_offers_of_another",
-    ),
+    **OFFER_LIMITS,
     "Connections of sites to a gateway": Limit(
         gateway._MAX_CONNECTIONS,
         shown_by="http_server/test_budget.py::test_a_full_server_closes_the_oldest_connection_of_whoever_has_too_many",
@@ -231,7 +236,16 @@ LIMITS = {
     ),
     "Output of code in the sandbox": Limit(
         process.MAX_LOG_BYTES,
-        shown_by="studies/sandbox/test_limits.py::test_the_output_of_a_child_is_quoted_and_bounded",
+        (
+            Case(
+                "long lines",
+                call_with_size(_print_in_sandbox),
+                "after_bytes=67108864",
+                factor=10,
+                valid=60 * 2**20,
+                needs_linux=True,
+            ),
+        ),
     ),
     "An expression or a formula": Limit(
         parser._MAX_CHARS,
