@@ -95,6 +95,10 @@ def _upgrade_loop_state(state: Any, parts: Sequence[StatePart], old_positions: l
         old_ordering = [number for number in ordering if number in old_positions]
         old_values = pickle.loads(position["data_order"])  # noqa: S301 - the script's own state
         saved = dict(zip(old_ordering, old_values, strict=True))
+        # A new part may be the same generator as a saved one, so restore those before it is read.
+        for number, value in saved.items():
+            if parts[number].kind is PartKind.GENERATOR:
+                parts[number].set(value)
         values = [saved[number] if number in saved else parts[number].get() for number in ordering]
         position = position | {"data_order": pickle.dumps(values)}
     return position, (samples, samples is not None), rule_state
