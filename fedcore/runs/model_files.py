@@ -31,6 +31,7 @@ from fedcore.protocol.run_files import (
     EVENTS,
     MODEL,
     RETAINED,
+    SUMMARY,
     VERSIONS,
 )
 from fedcore.runs.event_reader import read_end, read_events
@@ -51,9 +52,14 @@ _PIECE_BYTES = 2**20
 def publish_newest_version(run_dir: Path) -> None:
     """Publish the latest global model as model.safetensors, unless it is damaged.
 
-    The coordinator may have been killed before it could do so.
+    The coordinator may have been killed before it could do so. If the last round's checkpoint is
+    lost, a model that is published already stays, because it may be the only copy.
     """
     with _publishing(run_dir):
+        if (run_dir / MODEL).exists():
+            summary = summarize(read_events(run_dir / EVENTS), run_dir=run_dir)
+            if not _has_final_checkpoint(run_dir, summary):
+                return
         _publish_newest(run_dir)
 
 
@@ -93,8 +99,13 @@ def keep_ended_models(run_dir: Path) -> None:
     summary = summarize(read_events(run_dir / EVENTS), run_dir=run_dir)
     with _publishing(run_dir):
         # The coordinator may have been killed between its end and publishing them.
-        _publish_newest(run_dir)
-        _publish_best(run_dir, summary)
+        if _has_final_checkpoint(run_dir, summary):
+            _publish_newest(run_dir)
+        # The summary is written last, so with it, the best model is the final one.
+        has_final_best = (run_dir / SUMMARY).exists() and (run_dir / BEST_MODEL).exists()
+        if not has_final_best:
+            _publish_best(run_dir, summary)
+
         _keep(run_dir / MODEL, summary.rounds_completed)
         if summary.best is not None:
             _keep(run_dir / BEST_MODEL, summary.best.round)
@@ -147,6 +158,12 @@ def _find_newest(run_dir: Path) -> Path | None:
     state_files = sorted((run_dir / VERSIONS).glob("*.json"), reverse=True)
     checkpoints = (file.with_suffix(".safetensors") for file in state_files)
     return next((checkpoint for checkpoint in checkpoints if checkpoint.is_file()), None)
+
+
+def _has_final_checkpoint(run_dir: Path, summary: RunSummary) -> bool:
+    """Return whether the newest checkpoint is not from before the last completed round."""
+    newest = _find_newest(run_dir)
+    return newest is not None and newest.name >= checkpoint_name(summary.rounds_completed)
 
 
 def _find_best(run_dir: Path, summary: RunSummary) -> Path | None:

@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from fedcore.runs.continuation import reopen_run
-from fedcore.runs.model_files import keep_ended_models
+from fedcore.runs.model_files import keep_ended_models, publish_newest_version
 from support.checkpoints import write_checkpoint
 from tests.stored.commands import read_files
 from tests.stored.scenarios import list_formats, unpack
@@ -48,3 +48,26 @@ def test_a_run_that_was_only_interrupted_keeps_nothing(tmp_path):
     run_dir = unpack(list_formats()[-1], "task-killed", tmp_path) / "run"
     reopen_run(run_dir)
     assert not (run_dir / "ended").exists()
+
+
+@pytest.mark.parametrize(
+    "lost", ["000002.json", "000002.safetensors", "*.safetensors", "000001.safetensors"]
+)
+def test_a_lost_checkpoint_costs_no_published_model(run_dir, lost):
+    final = (run_dir / "model.safetensors").read_bytes()
+    best = (run_dir / "best.safetensors").read_bytes()
+    for path in list((run_dir / "versions").rglob(lost)):
+        path.unlink()
+
+    publish_newest_version(run_dir)  # as a coordinator does that repeats the end
+    reopen_run(run_dir)
+
+    kept = {"round-1.safetensors": best, "round-2.safetensors": final}
+    assert read_files(run_dir / "ended") == kept
+
+
+def test_an_earlier_checkpoint_does_not_pass_for_a_final_model_that_is_lost(run_dir):
+    for name in ("model.safetensors", "versions/000002.json"):
+        (run_dir / name).unlink()
+    reopen_run(run_dir)
+    assert list(read_files(run_dir / "ended")) == ["round-1.safetensors"]
