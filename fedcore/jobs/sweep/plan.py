@@ -10,7 +10,7 @@ import hashlib
 import json
 import re
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from fedcore._util.files.fingerprint import hash_file
 from fedcore.jobs.errors import JobError
@@ -112,11 +112,9 @@ class SweepPlan:
             start_file = self._project / (job.spec.task.start_path or "")
             start_hash = hash_file(start_file) if start_file.is_file() else None
             for seed in request.seeds or [job.spec.seed]:
-                identity = json.dumps(
-                    [setting.name, spec, seed, start_hash, inputs], sort_keys=True
-                )
-                digest = hashlib.sha256(identity.encode()).hexdigest()[:_DIGEST_CHARS]
-                self.runs.append(self._make_run(setting, job, seed, digest))
+                identities = [[setting.name, one, seed, start_hash, inputs] for one in _spell(spec)]
+                runs = [self._make_run(setting, job, seed, _digest(one)) for one in identities]
+                self.runs.append(next((run for run in runs if run.directory.exists()), runs[0]))
 
     def _make_run(self, setting: Setting, job: FederatedJob, seed: int, digest: str) -> SweepRun:
         label = re.sub(r"[^\w.]+", "-", setting.name)[:_MAX_NAME_CHARS].strip("-.")
@@ -137,6 +135,21 @@ class SweepPlan:
             file = self._project / name
             if not file.exists() or hash_file(file) != digest:
                 raise JobError(f"{name} has changed during the sweep; start it again")
+
+
+def _spell(spec: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return a dumped spec as each format has hashed it, the newest first."""
+    # Format 1 lacks these two fields. If a job sets one, it gets the same spelling twice.
+    workers = {
+        name: value
+        for name, value in spec["workers"].items()
+        if name not in {"resources", "env"} or value is not None
+    }
+    return [spec, spec | {"workers": workers}]
+
+
+def _digest(identity: object) -> str:
+    return hashlib.sha256(json.dumps(identity, sort_keys=True).encode()).hexdigest()[:_DIGEST_CHARS]
 
 
 def _check_seeds(request: SweepRequest) -> None:
