@@ -189,7 +189,7 @@ class LocalJob(DirectoryJob):
             arguments,
             self._messenger,
             detach=self._detach,
-            environment=launch.environment,
+            environment=launch.resume_environment(),
             directory=working_dir,
         )
         if launch.has_remote_workers:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import threading
 import time
@@ -15,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.checksums import dump_checked, load_checked
 from fedcore._util.files.sync import write_atomically
+from fedcore._util.installation import list_own_packages
 from fedcore.jobs.errors import JobError
 from fedcore.protocol.run_files import COMMAND_LINE, EVENTS
 from fedcore.runs.formats.migration import read_run_file
@@ -35,6 +37,8 @@ _SAVED_VARIABLES = (
     "PYTHONPATH",
 )
 _LOOK_SECONDS = 0.05
+_STANDARD_LIBRARY = re.compile(r"python\d+t?\.zip|lib-dynload")
+"""Names of its parts in ``sys.path``, apart from the folder with os.py."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +56,27 @@ class Launch:
     were not set are empty."""
     has_remote_workers: bool = False
     """Whether the command was ``fedcore coordinator`` instead of ``fedcore run``."""
+
+    def resume_environment(self) -> dict[str, str]:
+        """Return the variables with which this installation of FedCore resumes the run.
+
+        `fedcore.run` saves all of ``sys.path``. After an upgrade into a new environment, that would
+        bring back the earlier FedCore, or the standard library of another Python.
+        """
+        saved = self.environment.get("PYTHONPATH", "").split(os.pathsep)
+        kept = [entry for entry in saved if not _is_of_an_installation(Path(self.directory, entry))]
+        return {**self.environment, "PYTHONPATH": os.pathsep.join(kept)}
+
+
+def _is_of_an_installation(folder: Path) -> bool:
+    """Return whether an entry of a search path has a standard library, or another FedCore."""
+    if _STANDARD_LIBRARY.fullmatch(folder.name) or (folder / "os.py").exists():
+        return True
+    packages = list_own_packages().items()
+    return any(
+        (folder / name / "__init__.py").exists() and not (folder / name).samefile(own)
+        for name, own in packages
+    )
 
 
 def save_launch(

@@ -1,9 +1,11 @@
 """What ``fedcore resume`` starts for a run on this machine. test_run.py resumes a real one."""
 
+import os
 from pathlib import Path
 
 import pytest
 
+import fedcore
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.follow import final_message
 from fedcore.jobs.local import backend
@@ -101,3 +103,23 @@ def test_the_job_of_another_run_is_not_resumed(run_dir, monkeypatch):
     monkeypatch.setattr(stored_job, "read_run_id", lambda _: "own")
     with pytest.raises(JobError, match=r"job\.yaml is damaged, edited or from another run"):
         backend.LocalJob(run_dir, Transcript()).resume()
+
+
+def test_a_run_from_python_does_not_go_on_with_the_installation_that_has_started_it(
+    run_dir, tmp_path, monkeypatch
+):
+    old = tmp_path / "old"
+    for file in ("site-packages/fedcore/__init__.py", "python3.11/os.py"):
+        (old / file).parent.mkdir(parents=True)
+        (old / file).touch()
+    own = [str(tmp_path), str(Path(fedcore.__file__).parents[1])]
+    of_python = [old / "python311.zip", old / "python3.11", old / "python3.11/lib-dynload"]
+    saved = [own[0], *map(str, of_python), str(old / "site-packages"), own[1]]
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(saved))
+    save_launch(run_dir, None)
+    starts = []
+    monkeypatch.setattr(backend, "start_in_background", lambda *_, **how: starts.append(how))
+
+    backend.LocalJob(run_dir, Transcript()).resume()
+
+    assert starts[0]["environment"]["PYTHONPATH"].split(os.pathsep) == own
