@@ -86,7 +86,8 @@ def _refuse_labels(name: str, value: object) -> None:
         raise TaskRefusedError(
             f"the sum {name!r} has labels, which would reveal what occurs at each site; pass an "
             "array in the order of a fixed list, such as [counts.get(label, 0) for label in "
-            "LABELS], or a tuple of arrays"
+            "LABELS], or a tuple of arrays. To go on from a model that was trained with a dict, "
+            "pass its values as a tuple, in the sorted order of their keys"
         )
 
 

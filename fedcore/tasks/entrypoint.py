@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from fedcore.tasks.context import Context
     from fedcore.tasks.task import Task
 
+_UPGRADE_HINT = "if an earlier FedCore had that name, see the upgrade steps in its CHANGELOG.md"
 _MISSING = object()
 """Stands for an attribute that does not exist."""
 
@@ -123,6 +124,7 @@ def _run_user_code(step: Callable[[], object], module_name: str, searched: str) 
         return step()
     except ModuleNotFoundError as error:
         missing = error.name or ""
+        searched = _UPGRADE_HINT if missing.startswith("fedcore.") else searched
         # Either the task's module or a package above it is missing, or something that it imports.
         is_task_module = module_name == missing or module_name.startswith(f"{missing}.")
         if is_task_module:
@@ -172,10 +174,10 @@ def _missing_dependency_error(
 
 
 def _other_error(error: BaseException, module_name: str) -> EntrypointError:
-    return EntrypointError(
-        f'cannot import "{module_name}": {_location(error)} raised {type(error).__name__}',
-        str(error),
-    )
+    message = f'cannot import "{module_name}": {_location(error)} raised {type(error).__name__}'
+    if isinstance(error, ImportError) and (error.name or "").partition(".")[0] == "fedcore":
+        message += f" ({_UPGRADE_HINT})"
+    return EntrypointError(message, str(error))
 
 
 def _get_attribute(owner: object, name: str) -> object:

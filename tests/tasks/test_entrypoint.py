@@ -202,3 +202,17 @@ def test_an_installed_module_is_not_used_in_place_of_the_projects(tmp_path, monk
     file.write_text("def task(context): ...")
     with pytest.raises(EntrypointError, match="an installed module is also named"):
         load_entrypoint(f"{module}:task", tmp_path)
+
+
+@pytest.mark.parametrize(
+    "statement", ["from fedcore.tasks import Parameters", "import fedcore.analyses.network"]
+)
+def test_a_name_that_fedcore_lacks_points_to_the_upgrade_steps(folder, statement):
+    (folder / "outdated_task.py").write_text(statement)
+    with pytest.raises(EntrypointError, match="upgrade steps"):
+        load_entrypoint("outdated_task:task", folder)
+
+
+def test_an_entrypoint_that_fedcore_lacks_points_to_the_upgrade_steps():
+    with pytest.raises(EntrypointError, match="upgrade steps"):
+        load_entrypoint("fedcore.analyses.network:task", None)
