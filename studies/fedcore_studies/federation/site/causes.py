@@ -26,6 +26,9 @@ _IS_CHECKING = (
 _IS_HELD = "the site has paused the study until its steward resumes it"
 _AWAITS_REVIEW = "the site has yet to review the code"
 
+MAX_CPU_SECONDS = 20.0
+"""The limit for one offer. It leaves a slow machine time to import the analyses."""
+
 
 class CauseKind(StrEnum):
     """The kinds of cause. `_MEANINGS` explains them."""
@@ -107,7 +110,9 @@ def _waits_for(need: Step, for_site: str, for_hub: str) -> _Meaning:
 _MEANINGS = {
     CauseKind.NOT_INSPECTED: _openly("waiting", "the site is checking the offer", "inspection"),
     CauseKind.TOO_COSTLY: _openly(
-        "refused", "checking it takes too long; simplify its formula or its codebook"
+        "refused",
+        f"checking it takes more than {MAX_CPU_SECONDS:.0f} s of CPU; simplify its formula or its "
+        "codebook",
     ),
     CauseKind.POLICY_UNUSABLE: _Meaning(
         "refused", None, "the policy cannot be used", "its policy file cannot be used"

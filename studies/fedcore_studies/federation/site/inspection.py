@@ -30,14 +30,12 @@ from fedcore_studies.federation.site.admission import (
     find_offer_disclosure,
     find_source,
 )
-from fedcore_studies.federation.site.causes import CauseKind, VerdictCause
+from fedcore_studies.federation.site.causes import MAX_CPU_SECONDS, CauseKind, VerdictCause
 from fedcore_studies.federation.site.verdicts import StoredModel
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-MAX_CPU_SECONDS = 20.0
-"""The limit for one offer. It leaves a slow machine time to import the analyses."""
 _RETRY_SECONDS = 30.0
 
 

@@ -94,4 +94,6 @@ def test_the_process_gives_the_same_outcomes_and_is_replaced_if_it_dies():
 @pytest.mark.slow
 def test_an_inspection_ends_at_its_limit():
     with closing(InspectionProcess(cpu_seconds=1e-6)) as process:
-        assert process.inspect(regression()).obstacle.kind is CauseKind.TOO_COSTLY
+        obstacle = process.inspect(regression()).obstacle
+    assert obstacle.kind is CauseKind.TOO_COSTLY
+    assert "more than 20 s of CPU" in obstacle.for_hub
