@@ -221,7 +221,11 @@ POLICY_HOLES = {
         "sums",
         "the records change.*layout",
         [
-            ("protocol/sums.py", "max_length=32)\n", "max_length=32)\n    dtype: str = ''\n"),
+            (
+                "protocol/sums.py",
+                'without its values."""\n',
+                'without its values."""\n    dtype: str = \'\'\n',
+            ),
             (
                 "tasks/sums.py",
                 "SumPart(shape=array.shape)",

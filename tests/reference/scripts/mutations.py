@@ -31,7 +31,7 @@ MUTATIONS = {
         )
     ],
     "a continued run restores the old length of a schedule": [
-        (f"{_SCRIPTS}/script_side/schedules.py", "if plan == self._plan:", "if True:")
+        (f"{_SCRIPTS}/script_side/schedules.py", "if plan == self.plan:", "if True:")
     ],
     "the state at the end of a paused epoch is not saved": [
         (f"{_SCRIPTS}/worker_side/task.py", "self._states.amend(script.states)", "pass")
