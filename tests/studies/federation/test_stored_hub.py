@@ -8,6 +8,9 @@ import pytest
 from safetensors.numpy import load_file
 
 from fedcore._util.files.lock import lock_file
+from fedcore_studies.federation.hub.directory import HubDirectory
+from fedcore_studies.federation.hub.jobs import list_jobs
+from fedcore_studies.federation.site.store.site_store import SiteStore
 from support.federation import WarmFederation
 from support.limits import HANG_SECONDS
 from support.waiting import eventually
@@ -15,14 +18,11 @@ from tests.stored.commands import fedcore, read_files
 from tests.stored.projects.hold import FOLDER
 from tests.stored.scenarios import SITES, list_formats, unpack
 
-pytestmark = [pytest.mark.slow, pytest.mark.studies]
+pytestmark = pytest.mark.slow
 
 
 class StoredFederation(WarmFederation):
     def __init__(self, folder):
-        from fedcore_studies.federation.hub.directory import HubDirectory
-        from fedcore_studies.federation.hub.jobs import list_jobs
-
         self.folder = folder
         self.sites = SITES
         self.hub = HubDirectory(folder / "hub")
@@ -30,8 +30,6 @@ class StoredFederation(WarmFederation):
         self.jobs = {job.id.rpartition("-")[2]: job for job in list_jobs(self.hub.jobs)}
 
     def count_decisions(self):
-        from fedcore_studies.federation.site.store.site_store import SiteStore
-
         return [len(SiteStore(self.steward(site).state_dir).read_decisions()) for site in SITES]
 
 
