@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 from pydantic import TypeAdapter
 from safetensors import safe_open
 
-from fedcore.client.formats.migration import STATE_FORMAT
+from fedcore.client.formats import STATE_FORMAT
 from fedcore.engine.saved_state import EngineState
 from fedcore.jobs.local.launch import Launch
 from fedcore.privacy.ledger import LEDGER_FORMAT, Charge

@@ -12,7 +12,8 @@ import pytest
 
 from fedcore._util.files.checksums import dump_checked, load_checked
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.formats.migration import STATE_FORMAT, migrate_state
+from fedcore.client.formats import STATE_FORMAT
+from fedcore.client.formats.migration import migrate_state
 from fedcore.protocol.format_number import StoredFormatError
 from fedcore.protocol.run_files import RUN_FORMAT
 from fedcore.runs.event_reader import read_events
@@ -152,7 +153,7 @@ def test_no_command_touches_a_run_of_an_unknown_format(number, file, changes, tm
         "evaluate run --data=project",
         "resume run --rounds=4",
         "run project --run-dir=run",
-        "coordinator --job=project/job.yaml --run-dir=run --port=0 --metrics-port=0",
+        "coordinator --job=project/job.yaml --run-dir=run --host=127.0.0.1 --port=0",
     ]:
         said = fedcore(folder, *words.split(), exit_code=2)
         assert "written by FedCore 9.9.9" in said, words

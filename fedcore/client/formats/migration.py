@@ -14,15 +14,13 @@ from fedcore._util.files.lock import lock_file
 from fedcore._util.installation import ExtensionError
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus
-from fedcore.client.formats import format_1
+from fedcore.client.formats import STATE_FORMAT, format_1
 from fedcore.protocol.format_number import StoredFormatError, read_format, write_format
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-STATE_FORMAT = 3
-"""Raise it with any change of what a state directory stores. Formats 1 and 2 state no number."""
 _LOCK_SECONDS = 300.0
 """How long to wait for the worker that migrates, which may have to copy large states."""
 _ADVICE = "Use that version, or another --state-dir. The model is with the run, not here"

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedcore.client.formats.migration import STATE_FORMAT
+from fedcore.client.formats import STATE_FORMAT
 from fedcore.integrations.scripts.opacus import OpacusState, is_from_opacus
 from fedcore.integrations.scripts.pickling import (
     LatestArrays,
