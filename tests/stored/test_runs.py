@@ -108,7 +108,7 @@ def test_a_finished_run_is_evaluated_and_started_from(number, scenario, tmp_path
     with (folder / "project/hold.py").open("a") as module:
         module.write(f"Path({str(folder / 'data')!r}).read_text()  # the job's FEDCORE_DATA\n")
     fedcore(folder, "evaluate", "run", "--project=project", "--data=data", "--run-dir=evaluated")
-    assert read_summary(folder / "evaluated").metrics == trained.metrics
+    assert read_summary(folder / "evaluated").metrics == {"test_loss": trained.metrics["loss"]}
 
     spec = json.loads((folder / "project/job.yaml").read_text())["spec"]
     task = spec["task"] | {"initialWeights": "../run/model.safetensors"}

@@ -81,7 +81,7 @@ PRIVATE_JOB = {"rounds": 3, "privacy": {"epsilon": 8}}, {"task.py": _COPY_ROWS +
 
 _RECORDS = re.compile(
     r"archive/part-0|policy\.json|roster\.json"
-    r"|state/(\.seed|hospital\.ledger.*|\.worker-0\.(lock|stalls))"
+    r"|state/(format\.json|\.format\.lock|\.seed|hospital\.ledger.*|\.worker-0\.(lock|stalls))"
     r"|state/\.worker-0\.requests/counts\.jsonl"
     r"|state/worker-0/\.fedcore/(contract\.json|masked-sums\.[01])"
 )
