@@ -209,7 +209,11 @@ def uninstall_all(cluster: Kubernetes) -> None:
 
 
 def _releases(cluster: Kubernetes) -> list[dict[str, str]]:
-    return json.loads(cluster.helm("list", "--all-namespaces", "--output=json"))
+    """Return the releases, except those that may vanish at any time with a deleted namespace."""
+    releases = json.loads(cluster.helm("list", "--all-namespaces", "--output=json"))
+    active = cluster.get("namespaces", "--field-selector=status.phase=Active")["items"]
+    names = {namespace["metadata"]["name"] for namespace in active}
+    return [release for release in releases if release["namespace"] in names]
 
 
 @contextmanager
