@@ -41,7 +41,9 @@ def assert_equal_to_scikit_learn(values, details, **options):
             [scored_task.predictions(i, **options)[1] - 1e6 * (i > 1) for i in SITES]
         ).astype(float),
     )
-    observed, expected_share = calibration_curve(labels, probabilities, n_bins=10)
+    observed, expected_share = calibration_curve(
+        labels, probabilities, n_bins=10, strategy="uniform"
+    )
     counts = np.histogram(probabilities, 10, (0, 1))[0]
     words, scores = pooled(scored_task.tokens)
     known = words >= 0
