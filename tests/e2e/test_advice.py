@@ -27,6 +27,12 @@ SPEC = {
     "workers": {"replicas": 1},
     "failurePolicy": {"restartBackoffSeconds": 600},
 }
+RUNS = {
+    "apiVersion": "v1",
+    "kind": "PersistentVolumeClaim",
+    "metadata": {"name": "runs"},
+    "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "10Mi"}}},
+}
 
 
 @pytest.fixture(scope="module")
@@ -40,6 +46,7 @@ def fedjob(apiserver, tmp_path_factory):
         place.operator("advice") as operator,
     ):
         operator.wait_ready()
+        apiserver.apply(RUNS, namespace=namespace)
         yield Fedjob.installed(apiserver, namespace, folder)
         apiserver.kubectl("delete", "fj", "--all", f"--namespace={namespace}")
 
