@@ -79,7 +79,7 @@ def test_a_short_job_gets_its_profile_only_where_it_is_allowed(apiserver, tmp_pa
         assert allowed.status().checkpoint_url == url
         claims = [claim["spec"]["resources"] for claim in allowed.get("pvc")["items"]]
         assert claims == [{"requests": {"storage": "10Gi"}}] * 4
-        assert allowed.status().profile_defaults.ttl_seconds_after_finished == 30 * 86_400
+        assert allowed.status().profile_defaults.ttl_seconds_after_finished is None
         assert refused.condition("Accepted")[:2] == ("False", "JobForbidden")
         assert refused.condition("Stalled")[0] == "True"
         assert refused.pods() == []
