@@ -75,6 +75,10 @@ class CaveatKind(StrEnum):
     """The worker was restarted in ``fedcore.sync``, so its script skipped the rest of the epoch."""
 
 
+RETIRED: frozenset[CaveatKind] = frozenset()
+"""The kinds that only stored runs have. Their causes are now fixed, refused, or told elsewhere."""
+
+
 class Release(Enum):
     """When a caveat may leave a site, or any other worker that masks its updates or adds noise."""
 

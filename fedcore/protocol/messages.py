@@ -696,6 +696,8 @@ class ReportContent(Message):
     has_state: bool = False
     """Whether the worker has stored a client state with this update, which it will need in later
     rounds."""
+    can_rejoin: bool = False
+    """Whether the worker could go on at the job's position if it lost its state directory."""
     lost_state: bool = False
     """Whether the worker had lost the client state that the order refers to, and used its initial
     state instead."""

@@ -1,6 +1,6 @@
 """The names of the files and folders in a run directory. See docs/reference/run-directory.md."""
 
-RUN_FORMAT = 3
+RUN_FORMAT = 4
 """Raise it with any change of what a run directory stores; see `fedcore.runs.formats`."""
 
 JOB = "job.yaml"

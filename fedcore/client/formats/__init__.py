@@ -7,5 +7,5 @@ Format 3 has added ``format.json``, and the number in a script's state. Only the
 can read that state; see `fedcore.integrations.scripts.script_side.earlier_states`.
 """
 
-STATE_FORMAT = 3
+STATE_FORMAT = 4
 """Raise it with any change of what a state directory stores. Formats 1 and 2 state no number."""

@@ -23,13 +23,14 @@ if TYPE_CHECKING:
 
 _LOCK_SECONDS = 300.0
 """How long to wait for the worker that migrates, which may have to copy large states."""
+_STATED_FORMATS = range(3, STATE_FORMAT + 1)
 _ADVICE = "Use that version, or another --state-dir. The model is with the run, not here"
 
 
 def check_state_format(root: Path) -> bool:
     """Return whether ``--state-dir`` has the newest format, or raise `WorkerExitError`."""
     with _as_worker_exit():
-        return read_format(root, {STATE_FORMAT}, _ADVICE) == STATE_FORMAT
+        return read_format(root, _STATED_FORMATS, _ADVICE) == STATE_FORMAT
 
 
 def migrate_state(root: Path | None, run_id: str) -> None:

@@ -38,9 +38,11 @@ class _Step(NamedTuple):
     event_line: Callable[[bytes], bytes] | None = None
 
 
-_STEPS = {1: _Step(format_1.list_conversions, format_1.upgrade_event_line), 2: _Step()}
+_STEPS = {1: _Step(format_1.list_conversions, format_1.upgrade_event_line), 2: _Step(), 3: _Step()}
 """By the format that they read."""
 _KNOWN = {*_STEPS, RUN_FORMAT}
+_CHECKPOINT_SCHEMAS = range(3, RUN_FORMAT + 1)
+"""A checkpoint states the format that has written it, but 3 for formats 1 and 2."""
 
 
 def find_format(run_dir: Path) -> int:
@@ -55,8 +57,7 @@ def check_format(run_dir: Path) -> None:
     """Raise `StoredFormatError` unless a run and its checkpoints have a format that is known."""
     is_format_1 = find_format(run_dir) == 1
     for path, state in _read_checkpoints(run_dir):
-        # Formats 1 and 2 have the number 3 here too.
-        if state["schema"] != RUN_FORMAT:
+        if state["schema"] not in _CHECKPOINT_SCHEMAS:
             raise unknown_format(path, state["schema"], state["fedcore"], _advice(run_dir))
         if format_1.is_old_checkpoint(state) and not is_format_1:
             raise StoredFormatError(
