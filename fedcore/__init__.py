@@ -18,6 +18,7 @@ Everything else is private, and may change without notice.
 - `batches`: lets a round end within an epoch of that loop
 - `sync`: exchanges the model where it stands: inside that loop, or in any other
 - `Synced`: its result
+- `Stored`: marks an agreed value that is stored in the model's file
 - `log`: reports metrics from inside a loop
 - `federate`: lets a trainer of Hugging Face, Lightning or Keras take part in a job
 - `sum_across_sites`: adds up counts or totals of all sites, before the training
@@ -32,6 +33,7 @@ from fedcore.version import build_version as _build_version
 __all__ = [
     "Run",
     "RunError",
+    "Stored",
     "Synced",
     "__version__",
     "batches",
@@ -58,6 +60,7 @@ if TYPE_CHECKING:
     from fedcore.jobs.python_api.sweep import sweep
     from fedcore.sums.calls import sum_across_sites
     from fedcore.sums.estimators import fit_across_sites
+    from fedcore.tasks.labels import Stored
 
     __version__ = _build_version()
     """The version of FedCore, with a checksum of its sources."""
@@ -68,6 +71,7 @@ else:
         "fedcore.jobs.python_api.sweep": ("sweep",),
         "fedcore.sums.calls": ("sum_across_sites",),
         "fedcore.sums.estimators": ("fit_across_sites",),
+        "fedcore.tasks.labels": ("Stored",),
         f"{_SCRIPTS}.script_side.batches": ("batches",),
         f"{_SCRIPTS}.script_side.epochs": ("epochs",),
         f"{_SCRIPTS}.script_side.loop": ("log",),

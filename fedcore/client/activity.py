@@ -69,6 +69,8 @@ class Abilities:
     tasks: frozenset[OrderKind] = frozenset({OrderKind.INIT, OrderKind.TRAIN})
     fingerprint: str = ""
     private: bool = False
+    agreed: dict[str, str] | None = None
+    """See `fedcore.protocol.messages.Hello.agreed`."""
     samples_unknown: bool = False
     """See `fedcore.protocol.messages.Hello.samples_unknown`."""
     eval_samples_unknown: bool = False

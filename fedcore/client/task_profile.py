@@ -1,11 +1,11 @@
 """What a task says about itself. The bounds are checked if the records come from a sandbox."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Any, Literal, TypeAlias, cast, get_args
 
 from pydantic import Field
 
-from fedcore.protocol.messages import MAX_SAMPLES
+from fedcore.protocol.messages import MAX_SAMPLES, AgreedTexts
 
 OptionalMethod: TypeAlias = Literal[
     "initial_weights",
@@ -45,6 +45,8 @@ class TaskProfile:
     """Samples in a step; 1 if the task does not say."""
     relays_weights: bool = False
     """Whether the task only passes the weights on to another process, and never changes them."""
+    agreed: AgreedTexts = field(default_factory=dict)
+    """See `fedcore.tasks.labels.Labels.values`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +91,7 @@ def read_profile(task: Any, *, trains: bool) -> TaskProfile:
         adds_proximal_term=getattr(task, "adds_proximal_term", False) is True,
         batch_size=_read_batch_size(task),
         relays_weights=getattr(task, "fedcore_relays_weights", False) is True,
+        agreed=task.fedcore_agreed() if hasattr(task, "fedcore_agreed") else {},
     )
 
 

@@ -189,6 +189,7 @@ class TaskRunner:
             self._list_order_kinds(welcome, evaluates=evaluates),
             profile.fingerprint,
             private=welcome.privacy is not None,
+            agreed=_release_agreed_values(profile, welcome, options),
             samples_unknown=profile.samples_unknown,
             eval_samples_unknown=profile.eval_samples_unknown,
             batch_size=profile.batch_size,
@@ -654,6 +655,18 @@ def _create(create_task: Callable[[Context], Task], context: _Context) -> Task:
                 f"it reads context.data_dir, but this worker has no data; {HOW_TO_GIVE_DATA}"
             ) from error
         raise
+
+
+def _release_agreed_values(
+    profile: TaskProfile, welcome: Welcome, options: WorkerOptions
+) -> dict[str, str] | None:
+    """Return the values that may be stored in the model's file; None if not even hashes may."""
+    has_hashes = bool(named_hashes(profile.fingerprint))
+    is_guarded = options.belongs_to_site or options.has_demands or welcome.privacy is not None
+    if is_guarded or not has_hashes:
+        return None
+    # Under masks, the coordinator learns no more of a single worker than it has to.
+    return profile.agreed if welcome.masking is None else {}
 
 
 def _offers_partial_work(welcome: Welcome, profile: TaskProfile) -> bool:

@@ -34,6 +34,7 @@ from fedcore.protocol.events import (
     SpecChanged,
 )
 from fedcore.protocol.lineage import Lineage
+from fedcore.runs.model_files import read_agreed_values
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import EVENTS, LEDGER, RESULTS, SPOOL, START_MODEL, STATE
 from fedcore.runs.continuation import RunMismatchError, check_same_job, check_same_run, reopen_run
@@ -45,6 +46,7 @@ from fedcore.runs.stored_job import store_job
 from fedcore.runs.trackers import RunInfo
 
 if TYPE_CHECKING:
+    from fedcore.protocol.agreed_values import AgreedValues
     from collections.abc import Callable
     from pathlib import Path
 
@@ -262,6 +264,7 @@ class RunOpener:
             scheme=scheme,
             claims=past.claimed_epsilons,
             start_totals="" if initial is None else initial.checked.layout.totals,
+            start_values=None if initial is None else self._find_start_values(initial),
         )
         counters = self._attach_counters(event_log)
 
@@ -301,6 +304,12 @@ class RunOpener:
         if self.origin is not None:
             sha256 = self.origin.sha256
         return open_initial(path, self._run_dir / SPOOL, sha256)
+
+    def _find_start_values(self, initial: Upload) -> AgreedValues:
+        """Return the agreed values that the start file was trained with."""
+        location = self._input.start_model
+        source = self._job.spec.task.initial_weights if location is None else location.path
+        return read_agreed_values(self._options.job.parent / (source or ""), initial.checked.layout)
 
     def _find_lineage(self, past: RunState, initial: Upload | None) -> Lineage:
         """Return the private runs before this one. A resumed run does not read its start file."""

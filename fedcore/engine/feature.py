@@ -60,6 +60,9 @@ class Feature:
         """
         return welcome
 
+    def on_evaluator_register(self, hello: Hello) -> None:
+        """Note an accepted registration of a worker that only evaluates."""
+
     def on_sum(self, worker: Worker, request: TotalRequest) -> TotalReply | None:
         """Return the reply to a request for a sum across sites, or None to leave it to another."""
         return None

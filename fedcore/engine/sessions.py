@@ -108,6 +108,9 @@ class Sessions:
         welcome = make_welcome(state.spec, state.run_id, worker)
         for feature in features:
             welcome = feature.on_register(hello, welcome)
+        if state.is_evaluator(hello.index):
+            for feature in self._features:
+                feature.on_evaluator_register(hello)
         self._carry_out_evictions(now)
         return welcome
 

@@ -22,6 +22,7 @@ from pydantic import (
     ValidationError,
 )
 
+from fedcore.protocol.agreed_values import AgreedValues  # noqa: TC001 - pydantic reads it
 from fedcore.protocol.caveats import Caveat, CaveatKind
 from fedcore.protocol.idle_time import IdleTime  # noqa: TC001 - as above
 from fedcore.protocol.interval_types import ClassResult, Uncertainty  # noqa: TC001 - as above
@@ -854,6 +855,13 @@ class WorkerWarned(Event):
     def caveat(self) -> Caveat:
         """The event as a record."""
         return Caveat(kind=self.kind, worker=self.worker, values=tuple(self.values or ()))
+
+
+class ValuesAgreed(Event):
+    """The model is being trained with these classes and other agreed values. The last one holds."""
+
+    event: Literal["values_agreed"] = "values_agreed"
+    agreed: AgreedValues
 
 
 class ErrorRepeated(Event):

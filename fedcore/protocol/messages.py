@@ -21,6 +21,7 @@ from pydantic import (
     model_validator,
 )
 
+from fedcore.protocol import agreed_values
 from fedcore.protocol.caveats import Caveat, CaveatKind, drop_unknown_kinds
 from fedcore.protocol.cohort import Exponent, Hex, KeyOffer, SumCohort, hash_terms
 from fedcore.protocol.groups import MAX_GROUP_SIZE
@@ -158,6 +159,13 @@ class OrderKind(StrEnum):
 Name = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?$")]
 
 
+AgreedTexts: TypeAlias = Annotated[
+    dict[str, Annotated[str, Field(max_length=agreed_values.MAX_VALUE_CHARS)]],
+    Field(max_length=agreed_values.MAX_VALUES),
+]
+"""Agreed values as JSON, by name."""
+
+
 class Hello(Message):
     """Parameter of ``fedcore.register``: who the worker is, and what it can do."""
 
@@ -191,6 +199,9 @@ class Hello(Message):
     as a frozen backbone under trained adapters. If it is empty, it is not compared. Hashes of
     labels may follow; see `fedcore.protocol.fingerprints`.
     """
+    agreed: AgreedTexts | None = None
+    """Values behind the hashes of labels, to be stored in the model's file. If it is left out, the
+    hashes are not stored there either."""
     private: bool = False
     """Whether the worker follows `Welcome.privacy`. A job with a privacy plan refuses workers that
     do not."""

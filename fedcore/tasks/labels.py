@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore._util.process.log import log_event
 from fedcore._util.process.notes import leave_note
+from fedcore.protocol.agreed_values import MAX_VALUE_CHARS
 from fedcore.protocol.fingerprints import ORDER_SUFFIX, named_hash
 from fedcore.tasks.errors import TaskRefusedError
 
@@ -26,12 +28,46 @@ _MAX_NAMES = 8
 _MAX_NAME_CHARS = 24
 """With two hashes for each name, a fingerprint still fits into a `Hello`."""
 _LOGGED_CHARS = 2000
+_CLASSES = ("classes", "label2id")
+"""The values that are stored with the model without being asked for."""
 
 
-def labels_fingerprint(
+@dataclass(frozen=True, slots=True)
+class Stored:
+    """Marks a value in ``agree`` that is stored in the model's file, as the classes are.
+
+    It is in the header as JSON, under ``fedcore.agreed.NAME``. The model of a job with sites,
+    secure aggregation or differential privacy gets no values.
+
+    Parameters
+    ----------
+    value : JSON-like
+        Up to 65,536 characters as JSON.
+
+    Examples
+    --------
+    >>> import fedcore
+    >>> agree = {"classes": ["cat", "dog"], "size": fedcore.Stored(224)}
+    >>> agree["size"].value
+    224
+    """
+
+    value: object
+
+
+class Labels(NamedTuple):
+    """What must mean the same at all workers."""
+
+    hashes: str
+    """The named hashes to append to a fingerprint."""
+    values: dict[str, str]
+    """Those values that are stored with the model, as JSON."""
+
+
+def find_labels(
     sources: Iterable[object], agree: object = None, known: Mapping[str, object] | None = None
-) -> str:
-    """Return the named hashes to append to a fingerprint, and log the values behind them.
+) -> Labels:
+    """Return the values that must mean the same at all workers, and log them.
 
     Parameters
     ----------
@@ -46,10 +82,10 @@ def labels_fingerprint(
     Raises
     ------
     TaskRefusedError
-        ``agree`` cannot be written as JSON.
+        ``agree`` cannot be written as JSON, or has a `Stored` value that is too long.
     """
     # The parts of a dataset usually repeat one numbering, and sites may have any number of parts.
-    numberings: dict[str, dict[str, object]] = {}
+    numberings: dict[str, dict[str, dict[str, str]]] = {}
     for source in _unwrap(sources, _MAX_DEPTH):
         for name, numbering in _read_labels(source).items():
             if isinstance(numbering, Mapping) and numbering:
@@ -59,10 +95,43 @@ def labels_fingerprint(
     values: dict[str, object] = dict(known or {})
     for name, by_text in numberings.items():
         values[name] = [by_text[text] for text in sorted(by_text)]
-    values.update(_name_agreed_values(agree))
-    return "".join(
-        _hash_and_log(name, _to_json(value)) for name, value in values.items() if value is not None
-    )
+    agreed = _name_agreed_values(agree)
+    values = {name: value for name, value in (values | agreed).items() if value is not None}
+    hashes = "".join(_hash_and_log(name, _to_json(value)) for name, value in values.items())
+
+    # Parts with different numberings have no single list of classes.
+    classes = {
+        name: _list_classes(*by_text.values())
+        for name, by_text in numberings.items()
+        if name in _CLASSES and len(by_text) == 1
+    }
+    return Labels(hashes, _choose_stored(classes | agreed))
+
+
+def _list_classes(numbering: Mapping[str, str]) -> object:
+    """Return the names in the order of their numbers, or as they are unless these count from 0."""
+    by_number = {number: name for name, number in numbering.items()}
+    names = [by_number.get(str(number)) for number in range(len(numbering))]
+    return numbering if None in names else names
+
+
+def _choose_stored(values: Mapping[str, object]) -> dict[str, str]:
+    """Return the classes and the `Stored` values, as JSON."""
+    texts = {}
+    for name, value in values.items():
+        is_asked_for = isinstance(value, Stored)
+        if value is None or not (is_asked_for or name in _CLASSES):
+            continue
+        text = _to_json(value)
+        if len(text) <= MAX_VALUE_CHARS:
+            texts[name] = text
+        elif is_asked_for:
+            raise TaskRefusedError(
+                f"a stored value may have {MAX_VALUE_CHARS:,} characters as JSON; pass a longer one "
+                "without fedcore.Stored, and save it in a file of its own",
+                name,
+            )
+    return texts
 
 
 def _name_agreed_values(agree: object) -> dict[str, object]:
@@ -84,7 +153,9 @@ def _name_agreed_values(agree: object) -> dict[str, object]:
 
 def _list_key_orders(value: object) -> Iterator[list[object]]:
     """Yield the keys of each dict within a value whose order may have a meaning."""
-    if isinstance(value, Mapping):
+    if isinstance(value, Stored):
+        yield from _list_key_orders(value.value)
+    elif isinstance(value, Mapping):
         if _order_may_matter(value):
             yield list(value)
         for key in sorted(value, key=str):
@@ -201,6 +272,8 @@ def _to_json(value: object) -> str:
 
 
 def _to_plain(value: Any) -> object:
+    if isinstance(value, Stored):
+        return value.value
     if isinstance(value, set | frozenset):
         return sorted(value)
     return value.tolist()

@@ -516,6 +516,7 @@ class Session:
                 token=token,
                 tasks=self._abilities.tasks,
                 fingerprint=self._abilities.fingerprint,
+                agreed=self._abilities.agreed,
                 private=self._abilities.private,
                 sum_format=SUM_FORMAT,
                 code=options.code or None,

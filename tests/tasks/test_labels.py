@@ -8,13 +8,13 @@ import pytest
 from fedcore.protocol.fingerprints import named_hashes
 from fedcore.protocol.messages import Hello
 from fedcore.tasks.errors import TaskRefusedError
-from fedcore.tasks.labels import labels_fingerprint
+from fedcore.tasks.labels import Stored, find_labels
 
 PETS = Holder(class_to_idx={"cat": 0, "dog": 1})
 
 
 def hashes(*sources, agree=None):
-    return named_hashes(labels_fingerprint(sources, agree))
+    return named_hashes(find_labels(sources, agree).hashes)
 
 
 @pytest.mark.parametrize(
@@ -110,5 +110,5 @@ def test_settings_and_numberings_may_have_any_order(table):
 def test_the_longest_fingerprint_fits_into_a_hello(length):
     agree = {letter * length: REGIONS for letter in "abcdefgh"}
     known = dict.fromkeys(["classes", "label2id", "vocab", "tokenizer", "chat_template"], 1)
-    fingerprint = 64 * "0" + labels_fingerprint([], agree, known)
+    fingerprint = 64 * "0" + find_labels([], agree, known).hashes
     assert len(fingerprint) <= Hello.model_fields["fingerprint"].metadata[0].max_length

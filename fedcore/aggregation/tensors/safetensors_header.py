@@ -25,6 +25,7 @@ import numpy as np
 from fedcore.aggregation.tensors.errors import InvalidHeaderError
 from fedcore.aggregation.tensors.json_members import read_members, read_string
 from fedcore.aggregation.tensors.roles import ROLES_KEY, Roles, TensorRole, dump_roles, parse_roles
+from fedcore.protocol.agreed_values import HEADER_KEY
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
@@ -114,6 +115,9 @@ class Layout:
     lineage : str
         What the model has cost in privacy (`fedcore.protocol.lineage`). That is true only of these
         very weights, so neither `replaced` nor `encode` passes it on.
+    agreed : mapping
+        The entries of ``__metadata__`` that `fedcore.protocol.agreed_values` reads. They are not
+        passed on either.
     """
 
     tensors: tuple[Tensor, ...]
@@ -124,6 +128,7 @@ class Layout:
     any_length: bool = field(default=False, compare=False)
     totals: str = field(default="", compare=False, repr=False)
     lineage: str = field(default="", compare=False, repr=False)
+    agreed: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
 
     @classmethod
     def from_header(cls, header: bytes | bytearray | memoryview) -> Layout:
@@ -172,6 +177,7 @@ class Layout:
             names=tuple(by_name),
             totals=metadata.get(_TOTALS_KEY, ""),
             lineage=metadata.get(LINEAGE_KEY, ""),
+            agreed={key: text for key, text in metadata.items() if key.startswith(HEADER_KEY)},
         )
 
     def replaced(self, tensors: Iterable[Tensor], names: Iterable[str] | None = None) -> Layout:

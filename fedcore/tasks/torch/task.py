@@ -28,7 +28,7 @@ from fedcore.tasks.batches import Batches, StepBatches
 from fedcore.tasks.client_methods import in_place_variant_of
 from fedcore.tasks.context import Context, current_context
 from fedcore.tasks.errors import NotPrivateError, TaskSetupError
-from fedcore.tasks.labels import labels_fingerprint
+from fedcore.tasks.labels import Labels, find_labels
 from fedcore.tasks.local_round import GradientRule, LocalRound
 from fedcore.tasks.seeds import publicly_seeded, restore_secret_seed, seed_generators
 from fedcore.tasks.stall_clock_reset import report_progress
@@ -254,22 +254,26 @@ class TorchTask:
     def fingerprint(self) -> str:
         """Return hashes of the frozen tensors that are not shared, and of the data's classes."""
         if self._share == "all":
-            return self._hash_classes()
+            return self._find_classes().hashes
         self._get_module()  # which hashes the frozen tensors
         if self._sharing.has_personal_head:
             return self._frozen.fingerprint
-        return self._frozen.fingerprint + self._hash_classes()
+        return self._frozen.fingerprint + self._find_classes().hashes
 
-    def _hash_classes(self) -> str:
+    def fedcore_agreed(self) -> dict[str, str]:
+        """Return the names of the data's classes, to be stored with the model."""
+        return self._find_classes().values
+
+    def _find_classes(self) -> Labels:
         context = self._context
         # The classes may come from the records, of which a private job sends nothing without noise.
         if context is None or context.private:
-            return ""
+            return Labels("", {})
         data = self._eval_data if context.evaluate_only else self._train_data
         if data is None:
-            return ""
+            return Labels("", {})
         data.get()
-        return labels_fingerprint([data.original])
+        return find_labels([data.original])
 
     def initial_weights(self, seed: int) -> Weights:
         """Create a new module, and return its shared tensors.

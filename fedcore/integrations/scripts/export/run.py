@@ -24,6 +24,8 @@ from fedcore.integrations.scripts.checks.saved_models import contains_marker
 from fedcore.integrations.scripts.project_copy import copy_project, stamp_files, writable_folders
 from fedcore.integrations.scripts.script_side.model import find_mismatch
 from fedcore.integrations.scripts.worker_side.task import ScriptTask
+from fedcore.protocol.agreed_values import AgreedValues, describe_difference
+from fedcore.runs.model_files import read_agreed_values
 from fedcore.protocol.sums import parse_totals
 from fedcore.tasks.context import Context, context_arguments
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
@@ -109,6 +111,7 @@ def export_script(
             as_copied = stamp_files(state_dir)
             writable = writable_folders(project, state_dir)
             task = ScriptTask(copy, spec.task.worker_entrypoint, context, export_to=writable)
+        _check_agreed_values(task, read_agreed_values(model, file.layout))
         before_loading = stamp_files(state_dir)
         exported = _finish(task, weights)
         at_end = stamp_files(state_dir)
@@ -143,6 +146,14 @@ def _first_workers_context(spec: Spec, data: Path | None, state_dir: Path) -> Co
             "records that have the same columns and classes as the sites' data"
         )
     return Context(**context_arguments(welcome), data_dir=data, state_dir=state_dir)
+
+
+def _check_agreed_values(task: ScriptTask, of_model: AgreedValues) -> None:
+    """Raise `ExportError` if the script would save the model with other classes than its own."""
+    of_script = AgreedValues.of_worker(task.fingerprint(), task.fedcore_agreed())
+    name = of_model.find_difference(of_script)
+    if name is not None:
+        raise ExportError(describe_difference(name, of_model, of_script, "the script"))
 
 
 def _finish(task: ScriptTask, weights: Weights) -> ExportedModel:

@@ -59,7 +59,7 @@ from fedcore.integrations.scripts.script_side.state import wrap_model
 from fedcore.protocol.caveats import CaveatKind
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 from fedcore.tasks.known_faults import warn_of_faulty_metrics
-from fedcore.tasks.labels import labels_fingerprint
+from fedcore.tasks.labels import Labels, find_labels
 from fedcore.tasks.local_round import LocalRound
 from fedcore.tasks.task import Work
 
@@ -561,10 +561,12 @@ class Loop:
         opacus = self.handover.opacus
         # A round that ends early gets a higher weight, which would amplify the noise of Opacus.
         can_stop_early = self.schedules.can_skip and not opacus.is_used
+        labels = self.labels()
         return Description(
             snapshot=self._snapshot(extra={}, defers_file=False),
             roles=self.model.roles,
-            fingerprint=self.model.fingerprint + self.hash_labels(),
+            fingerprint=self.model.fingerprint + labels.hashes,
+            agreed={} if opacus.is_used else labels.values,
             evaluates=self.evaluate is not None,
             partial_work=can_stop_early,
             batch_size=self.rows_per_step(),
@@ -576,10 +578,10 @@ class Loop:
         """Return the number of samples if the script has not given it, or None if it is unknown."""
         return site_samples(self.objects, self.job.processes)
 
-    def hash_labels(self) -> str:
-        """Return the hashes of what must be equal at all sites."""
+    def labels(self) -> Labels:
+        """Return what must be equal at all sites."""
         labeled = [] if self.model.has_personal_head else [self.model.value, *self.objects]
-        return labels_fingerprint(labeled, self.agree)
+        return find_labels(labeled, self.agree)
 
     def rows_per_step(self) -> int:
         """Return how many rows a step is known to have before training, over all processes."""

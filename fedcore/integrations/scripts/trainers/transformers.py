@@ -39,7 +39,7 @@ from fedcore.integrations.scripts.trainers.training import (
 from fedcore.metrics import ratio
 from fedcore.protocol.caveats import CaveatKind, CaveatList
 from fedcore.tasks import Evaluated
-from fedcore.tasks.labels import labels_fingerprint
+from fedcore.tasks.labels import Labels, find_labels
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -143,7 +143,7 @@ class _TransformersTraining(Training):
         self._reference = ReferenceCheck(trainer)
         super().__init__(trainer.model, *args, **kwargs)
 
-    def hash_labels(self) -> str:
+    def labels(self) -> Labels:
         trainer = self._trainer
         labeled = [] if self.model.has_personal_head else [trainer.model, trainer.train_dataset]
         # A processor for audio or images holds its tokenizer.
@@ -152,7 +152,7 @@ class _TransformersTraining(Training):
         text_encoding = {"chat_template": getattr(processor, "chat_template", None)}
         if hasattr(tokenizer, "get_vocab"):
             text_encoding["tokenizer"] = tokenizer.get_vocab()
-        return labels_fingerprint(labeled, self.agree, text_encoding)
+        return find_labels(labeled, self.agree, text_encoding)
 
     def rows_per_step(self) -> int:
         args = self._trainer.args

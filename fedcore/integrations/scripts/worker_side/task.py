@@ -164,6 +164,10 @@ class ScriptTask:
         """Return hashes of the frozen parameters that are not sent, and of the labels."""
         return self._description.fingerprint
 
+    def fedcore_agreed(self) -> dict[str, str]:
+        """Return the agreed values that are stored with the model."""
+        return self._description.agreed
+
     def train(self, weights: Weights, work: Work) -> Trained:
         """Run the loop for the epochs or steps of ``work``. `fedcore_save_state` has to follow.
 
