@@ -44,6 +44,7 @@ from fedcore.metrics.pooling import ClientMetrics
 from fedcore.protocol.causes import Decline
 from fedcore.protocol.caveats import CaveatKind, CaveatList
 from fedcore.protocol.conflicts import BALANCED, find_conflict
+from fedcore.protocol.fingerprints import named_hashes
 from fedcore.protocol.messages import MAX_REASON_CHARS, MAX_SAMPLES, Order, OrderKind, UpdateReport
 from fedcore.tasks.batches import scale_steps
 from fedcore.tasks.checkpoints import Checkpoints

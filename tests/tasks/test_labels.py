@@ -112,3 +112,15 @@ def test_the_longest_fingerprint_fits_into_a_hello(length):
     known = dict.fromkeys(["classes", "label2id", "vocab", "tokenizer", "chat_template"], 1)
     fingerprint = 64 * "0" + find_labels([], agree, known).hashes
     assert len(fingerprint) <= Hello.model_fields["fingerprint"].metadata[0].max_length
+
+
+def test_only_classes_and_marked_values_are_stored():
+    folder = SimpleNamespace(class_to_idx={"dog": 1, "cat": 0})
+    labels = find_labels([folder], {"words": ["secret"], "size": Stored(224)})
+    assert labels.values == {"classes": '["cat", "dog"]', "size": "224"}
+    assert find_labels([folder], {"classes": None}).values == {}
+
+
+def test_a_stored_value_that_is_too_long_is_refused():
+    with pytest.raises(TaskRefusedError, match="65,536 characters"):
+        find_labels([], {"words": Stored(20_000 * ["word"])})
