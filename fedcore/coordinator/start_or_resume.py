@@ -34,19 +34,18 @@ from fedcore.protocol.events import (
     SpecChanged,
 )
 from fedcore.protocol.lineage import Lineage
-from fedcore.runs.model_files import read_agreed_values
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import EVENTS, LEDGER, RESULTS, SPOOL, START_MODEL, STATE
 from fedcore.runs.continuation import RunMismatchError, check_same_job, check_same_run, reopen_run
 from fedcore.runs.event_log import EventLog
 from fedcore.runs.event_reader import count_continuations, read_end, read_events, read_run_id
 from fedcore.runs.formats.migration import migrate_run
+from fedcore.runs.model_files import read_agreed_values
 from fedcore.runs.state import RunState
 from fedcore.runs.stored_job import store_job
 from fedcore.runs.trackers import RunInfo
 
 if TYPE_CHECKING:
-    from fedcore.protocol.agreed_values import AgreedValues
     from collections.abc import Callable
     from pathlib import Path
 
@@ -57,6 +56,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.storage.lost_work import Recovery
     from fedcore.coordinator.storage.spool import Upload
     from fedcore.engine.engine import Engine
+    from fedcore.protocol.agreed_values import AgreedValues
     from fedcore.protocol.start_model import ModelOrigin
     from fedcore.runs.trackers import Trackers
     from fedcore.spec import FederatedJob

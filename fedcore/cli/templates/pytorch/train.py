@@ -1,140 +1,120 @@
 """Classify folders of images with a torchvision ResNet: an ordinary PyTorch script.
 
-Each worker's folder has a subfolder for each class, or train/ and val/ with those subfolders.
+Each worker's folder has a subfolder for each class, or train/, val/ and test/ with such subfolders.
 Without a folder, the script trains on handwritten digits that come with FedCore.
 """
 
 import argparse
+import mimetypes
 import os
+import re
+import unicodedata
 import zlib
+from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 
 import torch
-from model import make_model, make_transform
-from torch import nn
-from torch.utils.data import DataLoader, Subset
-from torchvision import datasets
+from model import make_model, make_transform, read_image
+from PIL import Image
+from torch.nn.functional import cross_entropy, one_hot
+from torch.utils.data import DataLoader
 
 import fedcore
+from fedcore.metrics import MetricInputError, by_class
+
+HIDDEN = re.compile(r"[.@$]|__MACOSX|lost\+found|System Volume|Thumbs\.db|desktop\.ini")
+PART = re.compile(r"(?:[a-z]+_)?(train|val|test)(?:ing|id|idation)?(?:[_ -]?(?:set|data))?")
+MIN_BATCH = 8  # with fewer images, BatchNorm can make the gradients explode
+ONLY_EVALUATES = bool(os.environ.get("FEDCORE_EVALUATE_ONLY"))  # as in `fedcore evaluate`
 
 
-def read_image(path):
-    """Return an image, or raise an error that names the damaged file."""
-    try:
-        return datasets.folder.default_loader(path)
-    except OSError as error:
-        raise OSError(f"cannot read {path}: {error}") from error
+class Images(torch.utils.data.Dataset):
+    def __init__(self, samples, transform):
+        self.samples = samples
+        self.transform = transform
+
+    def __len__(self):
+        return len(self.samples)
+
+    def __getitem__(self, position):
+        path, label, _checksum = self.samples[position]
+        return self.transform(read_image(path)), label
 
 
-class Images(datasets.ImageFolder):
-    """An ImageFolder that numbers the given classes, even if it has no images of some."""
-
-    def __init__(self, root, classes, transform):
-        self.all_classes = classes
-        super().__init__(root, transform, loader=read_image, allow_empty=True)
-
-    def find_classes(self, directory):
-        found = [entry.name for entry in Path(directory).glob("[!.]*") if entry.is_dir()]
-        if not found:
-            raise ValueError(f"{directory} needs a subfolder for each class, as in cat/1.jpg")
-        classes = sorted(self.all_classes or found)
-        if unknown := set(found) - set(classes):
-            raise ValueError(f"{directory} has other classes too: {sorted(unknown)}")
-        return classes, {name: number for number, name in enumerate(classes)}
+def subfolders(folder):
+    """Return them by name. A Mac may spell a name with an accent in another way."""
+    visible = [path for path in folder.iterdir() if path.is_dir() and not HIDDEN.match(path.name)]
+    return {unicodedata.normalize("NFC", path.name): path for path in sorted(visible)}
 
 
-def load_images(folder, classes, transform):
-    """Return the training images, the validation images, and the names of the classes."""
-    if (folder / "train").is_dir() and (folder / "val").is_dir():
-        train = Images(folder / "train", classes, transform)
-        return train, Images(folder / "val", train.classes, transform), train.classes
-
-    images = Images(folder, classes, transform)
-    if os.environ.get("FEDCORE_EVALUATE_ONLY"):  # as in `fedcore evaluate`, which trains on nothing
-        return images, images, images.classes
-
-    # Hold out a fifth by file name, so that an image stays on its side when others are added.
-    # If one person has several images, split by person instead.
-    train, validation = [], []
-    for position, (path, _) in enumerate(images.samples):
-        name = Path(path).relative_to(folder).as_posix()
-        is_held_out = zlib.crc32(name.encode()) % 5 == 0
-        (validation if is_held_out else train).append(position)
-    return Subset(images, train), Subset(images, validation), images.classes
+def list_files(folder):
+    yield from sorted(path for path in folder.iterdir() if not path.is_dir())
+    for subfolder in subfolders(folder).values():
+        yield from list_files(subfolder)
 
 
-def load_digits(transform):
-    """Return 600 digits of this worker's own, in the form of `load_images`."""
-    from PIL import Image
-
-    from fedcore.tasks.mnist import load_mnist
-
-    print("No --data was given, so this trains on handwritten digits.")
-    digits = load_mnist().train
-    first = 600 * int(os.environ.get("FEDCORE_WORKER_INDEX", "0"))
-    rows = [row % len(digits) for row in range(first, first + 600)]
-    samples = [
-        (transform(Image.fromarray(digits.images[row]).convert("RGB")), int(digits.labels[row]))
-        for row in rows
-    ]
-    return samples[:480], samples[480:], list("0123456789")
-
-
-def main(args):
-    if args.data:
-        transform = make_transform(args.size or 224)
-        train, validation, classes = load_images(Path(args.data), args.classes, transform)
-    else:
-        train, validation, classes = load_digits(make_transform(args.size or 32))
-    # BatchNorm may fail on a last batch of a single image.
-    has_single = len(train) % args.batch_size == 1
-    train_loader = DataLoader(train, args.batch_size, shuffle=True, drop_last=has_single)
-    validation_loader = DataLoader(validation, args.batch_size)
-
-    device = "cuda" if torch.cuda.is_available() else "cpu"
-    model = make_model(len(classes)).to(device)
-    optimizer = torch.optim.SGD(model.parameters(), lr=args.lr, momentum=0.9)
-
-    @torch.no_grad()
-    def evaluate():
-        model.eval()
-        samples, loss, correct = 0, 0.0, 0
-        for inputs, targets in validation_loader:
-            logits = model(inputs.to(device)).cpu()
-            samples += len(targets)
-            loss += nn.functional.cross_entropy(logits, targets, reduction="sum").item()
-            correct += (logits.argmax(1) == targets).sum().item()
-        if samples == 0:
-            return {"samples": 0}
-        return {"samples": samples, "loss": loss / samples, "accuracy": correct / samples}
-
-    # Alone, this is range(args.epochs). In a job, the workers' models are averaged between rounds,
-    # and evaluate() is called on the result.
-    epochs = fedcore.epochs(
-        args.epochs, model, optimizer, train_loader, evaluate=evaluate, agree={"classes": classes}
-    )
-    for _epoch in epochs:
-        model.train()
-        for inputs, targets in fedcore.batches(train_loader):  # lets a round end within an epoch
-            loss = nn.functional.cross_entropy(model(inputs.to(device)), targets.to(device))
-            optimizer.zero_grad()
-            loss.backward()
-            optimizer.step()
-            fedcore.log(loss=loss)
-
-    print(evaluate())
-    if args.output:
-        torch.save({"classes": classes, "model": model.cpu().state_dict()}, args.output)
+def find_parts(folder, classes):
+    """Return the folders that have the classes, by "train", "val" and "test"."""
+    inner = {name: path for name, path in subfolders(folder).items() if subfolders(path)}
+    parts = {}
+    for name, path in inner.items():
+        if (match := PART.fullmatch(name.lower())) and parts.setdefault(match[1], path) != path:
+            raise ValueError(f"{folder} has both {parts[match[1]].name}/ and {name}/; move one")
+    if "train" in parts:
+        leave_out({path: "not train, val or test" for path in {*subfolders(folder).values()} - {*parts.values()}})
+        return {part: find_parts(path, classes)["train"] for part, path in parts.items()}
+    # An archive unpacks into a folder of its own.
+    if len(subfolders(folder)) == len(inner) == 1 and inner.keys().isdisjoint(classes or ()):
+        return find_parts(*inner.values(), classes)
+    return {"train": folder}
 
 
-if __name__ == "__main__":
-    parser = argparse.ArgumentParser(description=__doc__)
-    # In a job, this variable has the path of the worker's own data.
-    parser.add_argument("--data", default=os.environ.get("FEDCORE_DATA"), help="folder of images")
-    parser.add_argument("--classes", nargs="+", help="all classes, if a worker lacks some")
-    parser.add_argument("--size", type=int, help="width and height; default: 224, or 32 for digits")
-    parser.add_argument("--epochs", type=int, default=5)
-    parser.add_argument("--batch-size", type=int, default=32)
-    parser.add_argument("--lr", type=float, default=0.01)
-    parser.add_argument("--output", help="file to save the model in; a job saves it anyway")
-    main(parser.parse_args())
+def find_classes(folder):
+    found = subfolders(folder)
+    is_no_class = [PART.fullmatch(name.lower()) or name.lower() in {"images", "masks"} for name in found]
+    if len(found) < 2 or sum(map(bool, is_no_class)) > 1:
+        raise ValueError(f"{folder} needs a subfolder for each class, as in cat/1.jpg, but has {list(found)}; if it lacks some, list all with --classes")
+    deeper = {tuple(subfolders(path)) for path in found.values()}
+    if len(deeper) == 1 and len(*deeper) > 1:
+        raise ValueError(f"each of {list(found)} in {folder} has {list(*deeper)}; pass a folder that has only classes, or confirm them with --classes")
+    return list(found)
+
+
+def leave_out(reasons):
+    for path, reason in reasons.items():
+        print(f"left out {path}: {reason}")
+    if reasons:
+        print(f"warning: left out {len(reasons)}, such as {min(reasons)}: {reasons[min(reasons)]}")
+
+
+def scan(folder, classes):
+    """Return the path, the label and a checksum of the pixels of each image."""
+    samples, reasons, brightest = [], {}, 0
+    for name, class_folder in subfolders(folder).items():
+        if name not in classes:
+            raise ValueError(f"{class_folder} is none of the classes {classes}")
+        before, lost = len(samples), []
+        for path in list_files(class_folder):
+            if HIDDEN.match(path.name):
+                continue
+            if re.search(r"_mask(_\d+)?$", path.stem) and "mask" not in name.lower():
+                reasons[path] = "it is a segmentation mask"
+                continue
+            try:
+                image = read_image(path)
+            except (OSError, ValueError, SyntaxError) as error:
+                reasons[path] = error
+                lost.append(path)
+                continue
+            brightest = max(brightest, image.convert("L").getextrema()[1])
+            samples.append((path, classes.index(name), zlib.crc32(image.tobytes())))
+        # Notes beside the images are no loss, unless there is nothing else.
+        pictures = [path for path in lost if "image/" in str(mimetypes.guess_type(path)[0])]
+        if lost and (len(samples) == before or 5 * len(pictures) > len(samples) - before):
+            path = (pictures or lost)[0]
+            raise ValueError(f"cannot read {len(lost)} files of {name}, such as {path}: {reasons[path]}")
+    if samples and brightest < 20:
+        raise ValueError(f"all images in {folder} are nearly black; if they have 10 or 12 bits, set WHITE in model.py")
+    leave_out(reasons)
+    return samples

@@ -25,8 +25,8 @@ from fedcore.integrations.scripts.project_copy import copy_project, stamp_files,
 from fedcore.integrations.scripts.script_side.model import find_mismatch
 from fedcore.integrations.scripts.worker_side.task import ScriptTask
 from fedcore.protocol.agreed_values import AgreedValues, describe_difference
-from fedcore.runs.model_files import read_agreed_values
 from fedcore.protocol.sums import parse_totals
+from fedcore.runs.model_files import read_agreed_values
 from fedcore.tasks.context import Context, context_arguments
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 from fedcore.tasks.sums import Sums, look_up
