@@ -84,6 +84,7 @@ class WorkerOptions(_Safeguards):
             "termination_file",
             "termination_detail",
             "send_log",
+            "log_dir",
             "lifeline_fd",
             "job_id",
             "temporary_state",
@@ -169,8 +170,10 @@ class WorkerOptions(_Safeguards):
     termination_detail: bool = False
     """Whether that message includes the text of an exception, which may quote the data."""
     send_log: bool = False
-    """Whether a worker without demands sends the end of its log to the coordinator if it fails. The
-    log may quote the data."""
+    """Whether a worker without demands that fails sends the types and frames of its exceptions to
+    the coordinator. Their text is never sent."""
+    log_dir: Path | None = None
+    """Directory in which a worker that fails keeps the end of its log, which may quote the data."""
     lifeline_fd: int | None = Field(None, ge=0)
     """Pipe from the parent process. When it closes, this process exits too."""
     metrics_port: int | None = Field(None, ge=0, le=65535)
@@ -277,7 +280,7 @@ class WorkerOptions(_Safeguards):
 
     @property
     def may_send_log(self) -> bool:
-        """Whether the end of the log leaves this worker after a failure."""
+        """Whether the frames of an error leave this worker."""
         trusts_coordinator = not (self.has_demands or self.belongs_to_site)
         return self.send_log and trusts_coordinator and self.token_file is not None
 

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
 Frame: TypeAlias = "tuple[dict[str, Any], list[memoryview]]"
 Submit: TypeAlias = "Callable[[Mapping[str, Any], Sequence[bytearray], Any], Future[Frame]]"
 """Hands the head and the files of a message, and a spare buffer, to the main thread."""
+Describe: TypeAlias = "Callable[[BaseException, StepOrder], str]"
 
 _ORDER = TypeAdapter(StepOrder)
 _POLL_SECONDS = 0.5
@@ -64,12 +65,13 @@ def answer(
     job_dir: Path | None = None,
     data_dir: Path | None = None,
     spare: bytearray | None = None,
+    describe: Describe | None = None,
 ) -> Frame:
     """Take the step that a message orders, and return the answer.
 
     ``files`` has the version, the state and the replies, as far as they exist. The answer has the
     next version, the next state and the result files. If the strategy fails, it has only an
-    ``error``.
+    ``error``, from ``describe`` or else from `explain`.
     """
     order = _ORDER.validate_python(head)
     try:
@@ -80,7 +82,7 @@ def answer(
         strategy = load_strategy(order.entrypoint, job_dir)
         step = take_step(strategy, order, version, state, replies, data_dir, spare)
     except BaseException as error:  # noqa: BLE001 - user code may even exit
-        return {"error": explain(error, order)}, []
+        return {"error": (describe or explain)(error, order)}, []
     answer_head = {"notes": asdict(step.notes), "results": list(step.files)}
     results = [memoryview(content) for content in step.files.values()]
     return answer_head, [step.version.body, step.state.body, *results]
@@ -103,6 +105,15 @@ def explain(error: BaseException, order: StepOrder) -> str:
     return f"{describe_error(error)}: {error}"
 
 
+def explain_without_text(error: BaseException, order: StepOrder) -> str:
+    """Return the same for a job's status. The text of an unexpected error may quote the data."""
+    if isinstance(error, StrategyMistakeError | InvalidParameterError | StrategyError):
+        return explain(error, order)
+    log_failure("strategy_failed", error)
+    what = error.message if isinstance(error, EntrypointError) else describe_error(error)
+    return f"{what}; its text is in the log of the coordinator's pod"
+
+
 def parameter_problem(error: InvalidParameterError, order: StepOrder) -> EntrypointProblem:
     """Attribute an invalid parameter to the strategy or to the task; a strategy may read both."""
     if error.name in order.parameters:
@@ -122,12 +133,16 @@ def _explain_mistake(error: StrategyMistakeError) -> str:
 
 
 def serve(
-    entrypoint: str, address: Path | int, job_dir: Path | None, data_dir: Path | None
+    entrypoint: str,
+    address: Path | int,
+    job_dir: Path | None,
+    data_dir: Path | None,
+    describe: Describe = explain,
 ) -> NoReturn:
     """Answer the messages of coordinators.
 
     ``address`` is the path of a Unix socket to listen on, or the descriptor of a socket that is
-    already connected to the only coordinator.
+    already connected to the only coordinator. ``describe`` says what it is told of an error.
     """
     calls: SimpleQueue[tuple[Future[Frame], Callable[[], Frame]]] = SimpleQueue()
 
@@ -136,7 +151,7 @@ def serve(
     ) -> Future[Frame]:
         """Queue a step for the main thread, and return the future of its answer."""
         future: Future[Frame] = Future()
-        run_step = partial(answer, head, files, job_dir, data_dir, spare)
+        run_step = partial(answer, head, files, job_dir, data_dir, spare, describe)
         calls.put((future, run_step))
         return future
 

@@ -1,6 +1,7 @@
 """Exceptions of the tasks. Their messages are for the author of the job or of the task.
 
 Exception
+├── ChildTracebackError        holds the frames of an error in a script's process
 ├── DeclinedError              a client will not answer a strategy's request
 ├── EntrypointError            the task's entrypoint cannot be imported or called
 ├── MnistFilesError            the files of the full MNIST dataset are missing or damaged
@@ -26,6 +27,10 @@ from typing import Literal
 from fedcore._util.installation import list_own_packages
 
 _OUT_OF_MEMORY = ("MPS backend out of memory", "CUDA error: out of memory", "RESOURCE_EXHAUSTED")
+
+
+class ChildTracebackError(Exception):
+    """Stands for an error of another process. Its text is the `format_frames` of that error."""
 
 
 class DeclinedError(Exception):
@@ -197,6 +202,32 @@ def is_out_of_device_memory(error: BaseException) -> bool:
         return True
     # Apple's backend, CUDA's runtime and JAX have no class of their own for it.
     return isinstance(error, RuntimeError) and any(text in str(error) for text in _OUT_OF_MEMORY)
+
+
+def format_frames(error: BaseException) -> str:
+    """Return the tracebacks of an error and of those that have led to it, the earliest first.
+
+    They have types, files and line numbers. Texts, notes and source code may contain data.
+    """
+    chain: list[BaseException] = []
+    origin: BaseException | None = error
+    while origin is not None and origin not in chain:
+        chain.append(origin)
+        context = None if origin.__suppress_context__ else origin.__context__
+        origin = origin.__cause__ or context
+
+    parts = []
+    for origin in reversed(chain):
+        if isinstance(origin, ChildTracebackError):
+            parts.append(str(origin))
+        elif origin.__traceback__ is not None:
+            parts.append("Traceback (most recent call last):\n")
+            parts += [
+                f'  File "{frame.filename}", line {frame.lineno}, in {frame.name}\n'
+                for frame in traceback.extract_tb(origin.__traceback__)
+            ]
+            parts.append(f"{type(origin).__name__}\n")
+    return "".join(parts)
 
 
 def describe_error(error: BaseException) -> str:

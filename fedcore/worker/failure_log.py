@@ -1,10 +1,13 @@
-"""Send the end of a failed worker's log to the coordinator, so that it outlives the pod.
+"""Keep what a failed worker knows of its error, so that it outlives the pod.
+
+The log may quote the data, so its end goes to the worker's own volume. The coordinator gets only
+the types of the exceptions and their frames.
 
 The worker's output passes through its watchdog, which remembers the end. So the log has what native
 libraries and child processes print too, and code that holds the GIL cannot block it.
 
-The worker sends the log before it leaves the job, because its leaving may end the job. If it dies
-instead, as from a segmentation fault, the watchdog sends it.
+The worker stores the log before it leaves the job, because its leaving may end the job. If it dies
+instead, as from a segmentation fault, the watchdog stores it.
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ from fedcore.protocol.messages import MAX_LOG_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from pathlib import Path
 
     from fedcore.client.exit_status import ExitStatus
     from fedcore.client.options import WorkerOptions
@@ -35,11 +39,45 @@ _MAX_ERROR_CHARS = 2000
 _PAUSE_SECONDS = 1.0
 
 
+def send_traceback(
+    options: WorkerOptions, status: ExitStatus, error: BaseException, stopping: threading.Event
+) -> None:
+    """Send an error's types and frames, with its description as the last line.
+
+    ``stopping`` ends the retries.
+    """
+    # The watchdog starts without NumPy.
+    from fedcore.tasks.errors import format_frames
+    from fedcore.worker.session import send_log
+
+    log = f"{format_frames(error)}error: {one_line(status.message)}\n".encode(errors="replace")
+    if send_log(options, log):
+        return
+
+    # The coordinator's pod may start minutes after this one. Wait as a healthy worker does.
+    patience = options.unreachable_seconds
+    log_event("waiting_to_send_log", max_s=round(patience), error=_summarize(status))
+    deadline = time.monotonic() + patience
+    while time.monotonic() < deadline and not stopping.wait(_PAUSE_SECONDS):
+        if send_log(options, log):
+            return
+    log_event("log_not_kept", at="warning", error="the coordinator does not respond")
+
+
+def _summarize(status: ExitStatus) -> str:
+    """Return the error with its text as one line, which must stay with the worker."""
+    return one_line(status.message_with_detail)[:_MAX_ERROR_CHARS]
+
+
 class FailureLog:
     """The end of the output of a worker's processes. Create it before the watchdog forks."""
 
-    def __init__(self, options: WorkerOptions) -> None:
+    def __init__(self, folder: Path, options: WorkerOptions) -> None:
+        self._folder = folder
         self._options = options
+        # Without the folder, a pod that is to read it would not start.
+        with suppress(OSError):  # `_store` reports it
+            folder.mkdir(exist_ok=True)
         self._pipes = {stream: os.pipe() for stream in _STDOUT_AND_STDERR}
         self._watchdog_end, self._worker_end = Pipe()
         """Over this connection, the worker asks for the log and gets it."""
@@ -53,28 +91,15 @@ class FailureLog:
         for stream, (_reader, writer) in self._pipes.items():
             os.dup2(writer, stream)
 
-    def send_after_failure(self, status: ExitStatus, stopping: threading.Event) -> None:
-        """Send the log, with the error as its last line. ``stopping`` ends the retries."""
-        from fedcore.worker.session import send_log  # the watchdog starts without NumPy
-
+    def store_after_failure(self, status: ExitStatus) -> None:
+        """Store the log, with the error as its last line."""
         for stream in (sys.stdout, sys.stderr):
             with suppress(OSError, ValueError):  # the task may have closed it
                 stream.flush()
         self._worker_end.send_bytes(b"")
         tail = self._worker_end.recv_bytes()
-        error = one_line(status.message_with_detail)[:_MAX_ERROR_CHARS]
-        log = (tail.rstrip() + f"\nerror: {error}\n".encode()).lstrip()
-        if send_log(self._options, log):
-            return
-
-        # The coordinator's pod may start minutes after this one. Wait as a healthy worker does.
-        patience = self._options.unreachable_seconds
-        log_event("waiting_to_send_log", max_s=round(patience), error=error)
-        deadline = time.monotonic() + patience
-        while time.monotonic() < deadline and not stopping.wait(_PAUSE_SECONDS):
-            if send_log(self._options, log):
-                return
-        log_event("log_not_kept", at="warning", error="the coordinator does not respond")
+        last_line = f"\nerror: {_summarize(status)}\n".encode(errors="replace")
+        self._store((tail.rstrip() + last_line).lstrip())
 
     # -- in the watchdog ---------------------------------------------------------------------------
 
@@ -91,12 +116,19 @@ class FailureLog:
             thread.join()
             os.close(stop_reader)
 
-    def send_after_death(self) -> None:
-        """Make one attempt to send the log, unless the worker has seen to that."""
+    def store_after_death(self) -> None:
+        """Store the log, unless the worker has seen to that."""
         if not self._was_handed_over:
-            from fedcore.worker.session import send_log
+            self._store(bytes(self._tail))
 
-            send_log(self._options, bytes(self._tail))
+    def _store(self, log: bytes) -> None:
+        from fedcore.runs.failure_logs import WorkerAttempt, store_failure_log  # slow to import
+
+        attempt = WorkerAttempt(self._options.index or 0, self._options.attempt)
+        try:
+            store_failure_log(self._folder, attempt, log)
+        except OSError as error:
+            log_event("log_not_kept", at="warning", error=str(error))
 
     def _relay(self, stop: int) -> None:
         readers = [reader for reader, _writer in self._pipes.values()]

@@ -58,7 +58,7 @@ def run_watched(
     if options.state_dir is not None:  # creating the temporary folder may have failed
         stalls_file = options.state_dir.absolute() / f".{options.display_name}.stalls"
     timer = StallTimer(stalls_file)
-    failure_log = FailureLog(options) if options.may_send_log else None
+    failure_log = None if options.log_dir is None else FailureLog(options.log_dir, options)
     watchdog = _Watchdog(options, timer)
     gc.freeze()  # keep the garbage collector from copying the pages that parent and child share
     code = None
@@ -72,7 +72,7 @@ def run_watched(
             code = watchdog.watch()
     has_failed = code not in {0, EXIT_QUORUM_FAILED, EXIT_KILLED}
     if has_failed and failure_log is not None:
-        failure_log.send_after_death()
+        failure_log.store_after_death()
     if options.temporary_state and options.state_dir is not None:
         shutil.rmtree(options.state_dir, ignore_errors=True)
     return code

@@ -23,6 +23,7 @@ from fedcore.worker.downloads import ModelDownloader
 from fedcore.worker.entrypoint import import_entrypoint
 from fedcore.worker.errors import ModelGoneError, SessionLostError
 from fedcore.worker.extensions import WorkerExtensions
+from fedcore.worker.failure_log import send_traceback
 from fedcore.worker.gate import Gate
 from fedcore.worker.heartbeat import HeartbeatThread
 from fedcore.worker.pipeline import OrderPipeline
@@ -136,18 +137,29 @@ class WorkerLoop:
             self._work()
         except WorkerExitError as error:
             status = self._diagnose(error.status, error)
+            self._keep_failure(status, error, failure_log)
         except Exception as error:  # noqa: BLE001 - every exit has a reason and a termination message
             log_failure("worker_failed", error)
             crashed = ExitStatus(ExitReason.CRASHED, describe_error(error), detail=str(error))
             status = self._diagnose(crashed, error)
-        if status.reason in _FAILURES and failure_log is not None:
-            failure_log.send_after_failure(status, self._stopping)
+            self._keep_failure(status, error, failure_log)
         if status.reason in _LEAVES_JOB:
             self._session.leave(status)
         self._stopping.set()
         self._session.close()
         self._heartbeat.close()
         return status
+
+    def _keep_failure(
+        self, status: ExitStatus, error: Exception, failure_log: FailureLog | None
+    ) -> None:
+        """If the worker has failed, leave its log on its volume and its frames with the run."""
+        if status.reason not in _FAILURES:
+            return
+        if failure_log is not None:
+            failure_log.store_after_failure(status)
+        if self._options.may_send_log:
+            send_traceback(self._options, status, error, self._stopping)
 
     def leave(self) -> None:
         """Tell the coordinator that the worker is leaving.

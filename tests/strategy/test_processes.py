@@ -4,6 +4,7 @@ import inspect
 import json
 import subprocess
 import sys
+from dataclasses import asdict
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from fedcore.cli.validate import validate
 from fedcore.coordinator.errors import StrategyFailedError
 from fedcore.coordinator.strategy import StrategyProcess
 from fedcore.protocol.strategy import StepOrder
+from fedcore.strategy.server import answer, explain_without_text
 from tests.strategy import study
 from tests.strategy.test_jobs import check_pooled
 
@@ -150,3 +152,14 @@ def test_a_separate_process_serves_one_coordinator_after_another(tmp_path):
         finally:
             sidecar.terminate()
     assert sidecar.returncode == 0
+
+
+def test_a_sidecar_keeps_the_text_of_an_error_in_its_log(tmp_path, capsys):
+    (tmp_path / "leaky_strategy.py").write_text("def create(context):\n    int('row 7')\n")
+    head = asdict(StepOrder("leaky_strategy:create"))
+    assert "row 7" in answer(head, [], tmp_path)[0]["error"]
+    capsys.readouterr()
+    error = answer(head, [], tmp_path, describe=explain_without_text)[0]["error"]
+    assert error.startswith("ValueError at leaky_strategy.py:2 in create")
+    assert "row 7" not in error
+    assert "row 7" in capsys.readouterr().err

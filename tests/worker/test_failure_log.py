@@ -1,4 +1,4 @@
-"""Real workers fail, and a real coordinator keeps the ends of their logs."""
+"""Real workers fail. They keep the ends of their logs, and a real coordinator their frames."""
 
 import os
 import subprocess
@@ -15,9 +15,9 @@ from support.limits import HANG_SECONDS
 from support.ports import free_port
 
 MARKER = "marker of row 7"
-RAISE = 'raise RuntimeError("marker of " + "row 7")'
+RAISE = f'raise RuntimeError("{MARKER}")'
 TASK = """\
-import os, signal, subprocess
+import os, signal, subprocess, sys
 import numpy as np
 from fedcore.tasks.errors import TaskRefusedError
 {at_import}
@@ -42,12 +42,13 @@ def serving(folder, job=ALONE):
         stop_coordinator(coordinator)
 
 
-def start_worker(folder, url, variables=SEND, **statements):
+def start_worker(folder, url, variables=SEND, entrypoint="task:Task", **statements):
     statements = dict.fromkeys(["at_import", "at_creation", "in_round"], "pass") | statements
     (folder / "task.py").write_text(TASK.format(**statements))
     (folder / "token").write_text(token_of(0))
     command = [sys.executable, "-m", "fedcore.cli.main", "worker", f"--coordinator={url}"]
-    command += ["--index=0", "--entrypoint=task:Task", f"--job-dir={folder}"]
+    command += ["--index=0", f"--entrypoint={entrypoint}", f"--job-dir={folder}"]
+    command.append(f"--log-dir={folder / 'logs'}")
     command.append(f"--token-file={folder / 'token'}")
     pipe = subprocess.PIPE
     return subprocess.Popen(
@@ -64,8 +65,14 @@ def fail(folder, *arguments, **statements):
     return output
 
 
-def kept(folder):
-    return {file.name: file.read_text() for file in folder.glob("run/failures/*")}
+def kept(folder, place="run"):
+    return {file.name: file.read_text() for file in folder.glob(f"{place}/failures/*")}
+
+
+def files_with_marker(run_dir):
+    files = [file for file in run_dir.rglob("*") if file.is_file()]
+    assert "events.jsonl" in {file.name for file in files}
+    return [file for file in files if MARKER.encode() in file.read_bytes()]
 
 
 @pytest.mark.slow
@@ -73,20 +80,27 @@ def kept(folder):
     "statement",
     [
         {"at_import": RAISE},
-        {"in_round": RAISE},
+        {"in_round": f"print('{MARKER}', file=sys.stderr); {RAISE} from KeyError('{MARKER}')"},
         # The coordinator ends the job as soon as this worker leaves.
-        {"at_creation": 'raise TaskRefusedError("no", "marker of " + "row 7")'},
+        {"at_creation": f'raise TaskRefusedError("no", "{MARKER}")'},
     ],
     ids=str,
 )
-def test_the_error_is_the_last_line_and_nowhere_else(tmp_path, statement):
+def test_the_text_stays_with_the_worker_and_the_coordinator_gets_the_frames(tmp_path, statement):
     _, stderr = fail(tmp_path, **statement)
     assert MARKER in stderr
-    assert MARKER in kept(tmp_path)["worker-0-1.log"].splitlines()[-1]
-    files = [file for file in (tmp_path / "run").rglob("*") if file.is_file()]
-    assert [file.name for file in files if MARKER.encode() in file.read_bytes()] == [
-        "worker-0-1.log"
-    ]
+    assert MARKER in kept(tmp_path, "logs")["worker-0-1.log"].splitlines()[-1]
+    assert 'task.py", line ' in kept(tmp_path)["worker-0-1.log"]
+    assert files_with_marker(tmp_path / "run") == []
+
+
+@pytest.mark.slow
+def test_the_coordinator_gets_the_frames_of_a_script(tmp_path):
+    (tmp_path / "train.py").write_text(f"def read():\n    {RAISE}\nread()\n")
+    fail(tmp_path, entrypoint="train.py")
+    assert MARKER in kept(tmp_path, "logs")["worker-0-1.log"].splitlines()[-1]
+    assert 'train.py", line 2, in read\nRuntimeError\n' in kept(tmp_path)["worker-0-1.log"]
+    assert files_with_marker(tmp_path / "run") == []
 
 
 @pytest.mark.slow
@@ -94,16 +108,17 @@ def test_all_output_is_passed_on_and_its_end_is_kept(tmp_path):
     flood = "print('x' * 500_000, flush=True); subprocess.run(['echo', 'from a child'])"
     stdout, _ = fail(tmp_path, in_round=f"{flood}; {RAISE}")
     assert stdout == "x" * 500_000 + "\nfrom a child\n"
-    log = kept(tmp_path)["worker-0-1.log"]
+    log = kept(tmp_path, "logs")["worker-0-1.log"]
     assert len(log) <= MAX_LOG_BYTES
     assert "from a child\n" in log
     assert "Traceback" in log
 
 
 @pytest.mark.slow
-def test_the_watchdog_sends_the_log_of_a_worker_that_dies(tmp_path):
+def test_the_watchdog_keeps_the_log_of_a_worker_that_dies(tmp_path):
     fail(tmp_path, in_round="os.write(2, b'last words'); os.kill(os.getpid(), signal.SIGKILL)")
-    assert kept(tmp_path)["worker-0-1.log"].endswith("last words\n")
+    assert kept(tmp_path, "logs")["worker-0-1.log"].endswith("last words\n")
+    assert kept(tmp_path) == {}
 
 
 @pytest.mark.slow
@@ -116,7 +131,7 @@ def test_a_worker_waits_for_a_coordinator_that_starts_later(tmp_path):
         worker.communicate(timeout=HANG_SECONDS)
     finally:
         stop_coordinator(coordinator)
-    assert MARKER in kept(tmp_path)["worker-0-1.log"]
+    assert "RuntimeError" in kept(tmp_path)["worker-0-1.log"]
 
 
 @pytest.mark.slow

@@ -100,13 +100,14 @@ def strategy(
     """Run a job's strategy for its coordinator."""
     import signal
 
-    from fedcore.strategy.server import serve
+    from fedcore.strategy.server import explain_without_text, serve
 
     # The first process of a container has no default action.
     signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
     if socket_fd is None:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
-        serve(entrypoint, socket, job_dir, data)
+        # This is the sidecar of a pod, and Kubernetes publishes why its job has failed.
+        serve(entrypoint, socket, job_dir, data, explain_without_text)
     else:
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the coordinator
         serve(entrypoint, socket_fd, job_dir, data)

@@ -12,6 +12,7 @@ import numpy as np
 from flwr.app import ConfigRecord, Message, Metadata, RecordDict
 from flwr.app import Context as FlowerContext
 
+from fedcore._util.process.log import log_event
 from fedcore.integrations.flower.project import (
     DEFAULT_WEIGHT_KEYS,
     EVALUATING_NODES,
@@ -117,11 +118,11 @@ class FlowerNode:
         self._check_weight_key(weight_key)
         reply = self._deliver(method, json.loads(work.config["message"]), weights, work)
         if reply.has_error():
-            raise DeclinedError(f"the ClientApp replied with an error: {reply.error.reason}")
+            raise _decline_after_error(reply.error.reason)
         # A client of the legacy API reports an error in a record.
         for name, status in reply.content.config_records.items():
             if name in {"fitres.status", "evaluateres.status"} and status["code"]:
-                raise DeclinedError(f"the client replied with an error: {status['message']}")
+                raise _decline_after_error(status["message"])
         metrics = _metrics(reply.content)
         samples = metrics.pop(weight_key, None)
         if not isinstance(samples, int | float) or samples < 0 or not float(samples).is_integer():
@@ -259,3 +260,9 @@ def _sample(seed: int, round_number: int, nodes: int, size: int) -> frozenset[in
     They come first in the order in which the coordinator samples, so that all of them are asked.
     """
     return frozenset(islice(shuffled_indexes(seed, round_number, nodes), size))
+
+
+def _decline_after_error(text: object) -> DeclinedError:
+    """Log the text of an error in a reply, which may quote the data, and return one without it."""
+    log_event("client_app_error", at="warning", error=text)
+    return DeclinedError("the ClientApp replied with an error; see the worker's log")

@@ -199,6 +199,8 @@ class ScriptFailure:
     missing_module: str | None = None
     """For a `ModuleNotFoundError`: the module's name, or empty if the error has none."""
     is_out_of_device_memory: bool = False
+    frames: str = ""
+    """See `fedcore.tasks.errors.format_frames`."""
 
 
 @dataclass(frozen=True, slots=True)

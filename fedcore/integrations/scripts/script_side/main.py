@@ -7,6 +7,7 @@ import runpy
 import sys
 import threading
 import traceback
+from dataclasses import replace
 from multiprocessing.connection import Client
 from pathlib import Path
 
@@ -25,6 +26,7 @@ from fedcore.tasks.errors import (
     TaskRefusedError,
     TaskSetupError,
     describe_error,
+    format_frames,
     is_out_of_device_memory,
 )
 from fedcore.tasks.seeds import SeedSecret, seeded
@@ -63,7 +65,8 @@ def main() -> None:
         # The user of an export sees this output, and a refusal needs no traceback.
         if not (job.is_export and isinstance(error, TaskRefusedError)):
             traceback.print_exc()
-        connection.send((ScriptReply.FAILED, _describe_failure(error, job)))
+        failure = replace(_describe_failure(error, job), frames=format_frames(error))
+        connection.send((ScriptReply.FAILED, failure))
         sys.exit(1)
     connection.send((ScriptReply.ENDED, end))
 

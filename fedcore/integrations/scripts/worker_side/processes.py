@@ -30,7 +30,12 @@ from fedcore.integrations.scripts.messages import (
     WaitingPlace,
 )
 from fedcore.integrations.scripts.torchrun import launcher_arguments, launcher_variables
-from fedcore.tasks.errors import OutOfMemoryError, TaskRefusedError, TaskSetupError
+from fedcore.tasks.errors import (
+    ChildTracebackError,
+    OutOfMemoryError,
+    TaskRefusedError,
+    TaskSetupError,
+)
 from fedcore.tasks.stall_clock_reset import report_progress
 
 if TYPE_CHECKING:
@@ -296,14 +301,15 @@ def _explain_early_end(script: str, unit: str, done: int, planned: float | None)
 
 def _rebuild_error(failure: ScriptFailure) -> TaskSetupError:
     """Return the error that the worker raises for a failure in the script's process."""
-    if failure.is_refusal:
-        return TaskRefusedError(failure.message, failure.detail)
-    error = TaskSetupError(failure.message, failure.detail)
+    error_type = TaskRefusedError if failure.is_refusal else TaskSetupError
+    error = error_type(failure.message, failure.detail)
     # A site's trial looks among the causes for a module that has to be installed.
     if failure.missing_module is not None:
         error.__cause__ = ModuleNotFoundError(failure.detail, name=failure.missing_module)
     if failure.is_out_of_device_memory:
         error.__cause__ = OutOfMemoryError()
+    earliest = error.__cause__ or error
+    earliest.__cause__ = ChildTracebackError(failure.frames)
     return error
 
 
