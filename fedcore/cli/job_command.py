@@ -50,6 +50,14 @@ Detach = Annotated[
         "--detach", "-d", help="Print the job's name and return, instead of following it."
     ),
 ]
+_UPLOAD_DATA_HELP = (
+    "Send files that look like data or trained models without asking. Without a terminal, a "
+    "project with such files is refused otherwise."
+)
+UploadData = Annotated[bool, typer.Option("--upload-data", help=_UPLOAD_DATA_HELP)]
+UploadDataToCluster = Annotated[
+    bool, typer.Option("--upload-data", rich_help_panel=CLUSTER, help=_UPLOAD_DATA_HELP)
+]
 LogFormat = Annotated[
     Literal["text", "json"],
     typer.Option(envvar="FEDCORE_LOG_FORMAT", metavar="text|json", help="Format of the progress."),

@@ -30,8 +30,8 @@ class Messenger(Protocol):
     def say(self, text: str) -> None:
         """Show a line of progress, a note or a warning."""
 
-    def confirm(self, question: str) -> bool:
-        """Ask before a step that cannot be undone. Return True if nobody can be asked."""
+    def confirm(self, question: str) -> bool | None:
+        """Ask before a step that cannot be undone. Return None if nobody can be asked."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +48,8 @@ class RunRequest:
     """Whether the job gets a number if its name is taken. Only on a cluster are names unique."""
     keep_jobs: int | None = None
     """How many earlier jobs with the same ``generateName`` a cluster keeps. None keeps all."""
+    upload_data: bool = False
+    """Whether the user has already agreed to ship files that look like data or trained models."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +68,8 @@ class PreparedProject:
     requirements: Sequence[str]
     for_sites: bool
     """Whether the sites get the archive. If not, the task is part of FedCore."""
+    upload_data: bool = False
+    """See `RunRequest`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,11 +144,16 @@ class JobHandle(Protocol):
         """Return whether `resume` may be advised once the job has stopped."""
 
     def resume(
-        self, *, project: Path | None = None, assignments: Sequence[tuple[str, str]] = ()
+        self,
+        *,
+        project: Path | None = None,
+        assignments: Sequence[tuple[str, str]] = (),
+        upload_data: bool = False,
     ) -> None:
         """Continue the job from its latest checkpoint, and return once it has been accepted.
 
         ``project`` has changed files, and ``assignments`` change fields such as ``spec.rounds``.
+        For ``upload_data``, see `RunRequest`.
         """
 
     def command(self, verb: str, *arguments: str) -> str:

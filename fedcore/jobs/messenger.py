@@ -22,15 +22,15 @@ class TerminalMessenger:
             text = json.dumps({"event": "message", "message": text})
         print(printable(text), file=sys.stderr)
 
-    def confirm(self, question: str) -> bool:
-        """Ask a question whose default answer is no. Return True if nobody can be asked."""
+    def confirm(self, question: str) -> bool | None:
+        """Ask a question whose default answer is no. Return None if nobody can be asked."""
         in_terminal = sys.stdin.isatty() and sys.stderr.isatty()
         if not (in_terminal or in_notebook()):
-            return True
+            return None
         print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
         try:
             return input().strip().lower() in {"y", "yes"}
         except EOFError:
             return False
         except NotImplementedError:  # a notebook that is executed without a user
-            return True
+            return None

@@ -102,7 +102,9 @@ def prepare_project(
             _check_start_file_fits(spec, folder, files)
             archive = pack(folder, files)
             requirements = read_requirements(file.parent)
-        project = PreparedProject(file, draft, spec, files, archive, requirements, for_sites)
+        project = PreparedProject(
+            file, draft, spec, files, archive, requirements, for_sites, request.upload_data
+        )
 
         if for_cluster and archive is not None:
             _check_named_files(spec, folder, archive)
@@ -123,7 +125,7 @@ def announce(project: PreparedProject, messenger: Messenger) -> None:
     Raises
     ------
     JobError
-        The user has said no.
+        The user has said no, or cannot be asked.
     """
     archive = project.archive
     if archive is not None and archive.names:
@@ -136,11 +138,12 @@ def announce(project: PreparedProject, messenger: Messenger) -> None:
         )
     if project.spec.workers.sites:
         _load_site_steps().announce(project, messenger)
-    _warn_of_data(project, messenger)
+    if not project.upload_data:
+        _ask_about_data(project, messenger)
 
 
-def _warn_of_data(project: PreparedProject, messenger: Messenger) -> None:
-    """Name the shipped files that may have records, or weights that were trained on records."""
+def _ask_about_data(project: PreparedProject, messenger: Messenger) -> None:
+    """Raise `JobError` unless the user agrees to ship what may be records, or trained on them."""
     names = () if project.archive is None else project.archive.names
     start_file = posixpath.normpath(project.spec.task.start_path or JOB)
     suspects = [
@@ -155,7 +158,14 @@ def _warn_of_data(project: PreparedProject, messenger: Messenger) -> None:
         "listed in .fedcoreignore stay here"
     )
     question = "Send them to the sites?" if project.for_sites else "Upload them to the cluster?"
-    if not messenger.confirm(question):
+    answer = messenger.confirm(question)
+    if answer is None:
+        raise JobError(
+            f"nothing was submitted, because nobody can be asked about {first_names(suspects, 3)}; "
+            "list such files in .fedcoreignore, or if they may leave this computer, pass "
+            "--upload-data (in Python, upload_data=True)"
+        )
+    if not answer:
         raise JobError("nothing was submitted")
 
 

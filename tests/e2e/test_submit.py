@@ -313,7 +313,8 @@ def test_the_yaml_of_a_large_project_with_a_strategy_tables_and_a_package_can_be
     manifest["spec"]["workers"]["replicas"] = 1  # each installation takes seconds
     (folder / "job.yaml").write_text(yaml.safe_dump(manifest))
 
-    cluster.kubectl("apply", "--filename=-", stdin=fedjob("submit", str(folder), "--dry-run"))
+    manifests = fedjob("submit", str(folder), "--dry-run", "--upload-data")
+    cluster.kubectl("apply", "--filename=-", stdin=manifests)
     job = Job(cluster, namespace, "large")
     assert job.wait_end() == "Completed", fedjob("logs", "large")
     assert len(shipped(job)) == 6

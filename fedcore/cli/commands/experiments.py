@@ -10,7 +10,15 @@ import typer
 
 from fedcore._util.process.launcher import importing
 from fedcore.cli.commands.train import start_launcher
-from fedcore.cli.job_command import CLUSTER, LOCAL, AsJson, Assignments, JobCommand, open_backend
+from fedcore.cli.job_command import (
+    CLUSTER,
+    LOCAL,
+    AsJson,
+    Assignments,
+    JobCommand,
+    UploadDataToCluster,
+    open_backend,
+)
 from fedcore.cli.repeated_options import parse_assignments, parse_each
 
 app = typer.Typer()
@@ -53,6 +61,7 @@ def sweep(
     parallel: Annotated[
         int, typer.Option(min=1, rich_help_panel=CLUSTER, help="Number of jobs at a time.")
     ] = 4,
+    upload_data: UploadDataToCluster = False,
 ) -> None:
     """Compare settings, with several seeds each.
 
@@ -91,5 +100,5 @@ def sweep(
             runner = runners.LocalRunner(file, launcher, TerminalMessenger(), simulate)
         else:
             backend = stack.enter_context(open_backend(context))
-            runner = runners.KubernetesRunner(file, backend, parallel)
+            runner = runners.KubernetesRunner(file, backend, parallel, upload_data)
         raise typer.Exit(sweep_now(request, runner, as_json=json))

@@ -18,6 +18,7 @@ from fedcore.cli.job_command import (
     Best,
     Detach,
     JobCommand,
+    UploadData,
     open_backend,
     split_names,
 )
@@ -74,6 +75,7 @@ def evaluate(
             rich_help_panel=LOCAL, help="Output directory. Default: runs/<UTC>-<job>-validation."
         ),
     ] = None,
+    upload_data: UploadData = False,
     detach: Detach = False,
 ) -> None:
     """Evaluate a finished model on other data.
@@ -90,11 +92,20 @@ def evaluate(
         raise typer.BadParameter(
             "cannot be combined with --run-dir or --on local", param_hint="--sites"
         )
+    if upload_data and not site_names:
+        raise typer.BadParameter("it needs --sites", param_hint="--upload-data")
     overrides = tuple(parse_assignments(assignments))
 
     if data is None:
         exit_code = _evaluate_at_sites(
-            context, finished, project, site_names, overrides, best=best, detach=detach
+            context,
+            finished,
+            project,
+            site_names,
+            overrides,
+            best=best,
+            detach=detach,
+            upload_data=upload_data,
         )
     else:
         if detach:
@@ -147,6 +158,7 @@ def _evaluate_at_sites(
     *,
     best: bool,
     detach: bool,
+    upload_data: bool,
 ) -> int:
     """Ask sites to evaluate a finished job's model, and return the exit code."""
     from fedcore.cli.job_output import print_detached, watch_job
@@ -165,7 +177,9 @@ def _evaluate_at_sites(
             finished = str(backend.find(finished).files())
         with evaluation_project(finished, project, messenger, best=best, sites=sites) as evaluation:
             has_name = "metadata.name" in dict(overrides)
-            request = RunRequest(evaluation.file, overrides, sites, may_rename=not has_name)
+            request = RunRequest(
+                evaluation.file, overrides, sites, may_rename=not has_name, upload_data=upload_data
+            )
             job = backend.submit(request)
         if detach:
             return print_detached(job)

@@ -25,6 +25,8 @@ from fedcore.cli.job_command import (
     JobCommand,
     JobName,
     LogFormat,
+    UploadData,
+    UploadDataToCluster,
     open_backend,
     open_job,
     split_names,
@@ -253,6 +255,7 @@ def run(
             metavar="NAME,NAME", rich_help_panel=STUDIES, help="Sites that only evaluate the model."
         ),
     ] = "",
+    upload_data: UploadData = False,
     detach: Detach = False,
     json: AsJson = False,
     quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Do not show progress.")] = False,
@@ -361,9 +364,8 @@ def run(
     if dry_run and keep_jobs is not None:
         raise typer.BadParameter("choose one of them", param_hint="--dry-run / --keep-jobs")
     is_local = context.obj["on"] in {None, "local"}
-    if is_local and (sites or validation_sites):
-        require_extension("a job with sites")
-        raise typer.BadParameter("sites need --on hub or --on kubernetes")
+    if is_local:
+        _refuse_remote_options(has_sites=bool(sites or validation_sites), upload_data=upload_data)
     overrides = assign(assignments, workers=workers, rounds=rounds, seed=seed)
 
     if not is_local:
@@ -378,6 +380,7 @@ def run(
             split_names(sites),
             split_names(validation_sites),
             keep_jobs=keep_jobs,
+            upload_data=upload_data,
         )
         if dry_run:
             raise typer.Exit(_print_manifests(context, request, log_format))
@@ -417,6 +420,15 @@ def run(
     )
     view_options = ViewOptions(quiet, verbose, log_format)
     raise typer.Exit(run_here(job, job_dir, options, launcher, view_options, as_json=json))
+
+
+def _refuse_remote_options(*, has_sites: bool, upload_data: bool) -> None:
+    """Refuse what a hub and a cluster both take, but a run on this computer does not."""
+    if has_sites:
+        require_extension("a job with sites")
+        raise typer.BadParameter("sites need --on hub or --on kubernetes")
+    if upload_data:
+        raise typer.BadParameter("it needs --on hub or --on kubernetes", param_hint="--upload-data")
 
 
 def _print_manifests(context: typer.Context, request: RunRequest, log_format: str) -> int:
@@ -466,6 +478,7 @@ def resume(
         typer.Option(metavar="FOLDER", help="Continue with the files in this folder."),
     ] = None,
     assignments: Assignments = None,
+    upload_data: UploadDataToCluster = False,
     detach: Detach = False,
 ) -> None:
     """Continue a job from its latest checkpoint.
@@ -480,7 +493,7 @@ def resume(
     changes = assign(assignments, rounds=rounds)
     options = ViewOptions(since=current_time())
     with open_job(context, job, detach=detach) as handle:
-        handle.resume(project=project, assignments=changes)
+        handle.resume(project=project, assignments=changes, upload_data=upload_data)
         if detach:
             raise typer.Exit(print_detached(handle))
         is_local = handle.place == "local"

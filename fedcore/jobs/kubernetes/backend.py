@@ -249,11 +249,15 @@ class KubernetesJob:
         return resumption is None or resumption.reason != "Impossible"
 
     def resume(
-        self, *, project: Path | None = None, assignments: Sequence[tuple[str, str]] = ()
+        self,
+        *,
+        project: Path | None = None,
+        assignments: Sequence[tuple[str, str]] = (),
+        upload_data: bool = False,
     ) -> None:
         """Continue a job that is suspended or has ended, with changed files or fields."""
         job = self._source.get()
-        changed = prepare_change(job, project, assignments, self._source)
+        changed = prepare_change(job, project, assignments, self._source, upload_data=upload_data)
         resume(self._source, job, changed)
         self.on_stored(changed.job, before=job)
 

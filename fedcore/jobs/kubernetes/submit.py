@@ -122,6 +122,8 @@ def prepare_change(
     folder: Path | None,
     assignments: Sequence[tuple[str, str]],
     source: JobSource,
+    *,
+    upload_data: bool = False,
 ) -> Submission:
     """Return a stored job with changed fields, and with the files of a folder if there is one.
 
@@ -145,7 +147,8 @@ def prepare_change(
     if folder is None:
         return Submission(draft.data)
 
-    project = prepare_project(RunRequest(folder), lambda _: None, for_cluster=True, draft=draft)
+    request = RunRequest(folder, upload_data=upload_data)
+    project = prepare_project(request, lambda _: None, for_cluster=True, draft=draft)
     _check_keeps_code(job, project, source)
     submitted_at = parse_time(job["metadata"]["creationTimestamp"])
     if project.file.exists() and project.file.stat().st_mtime > submitted_at.timestamp():

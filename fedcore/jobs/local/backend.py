@@ -161,7 +161,11 @@ class LocalJob(DirectoryJob):
 
     @as_job_error()
     def resume(
-        self, *, project: Path | None = None, assignments: Sequence[tuple[str, str]] = ()
+        self,
+        *,
+        project: Path | None = None,
+        assignments: Sequence[tuple[str, str]] = (),
+        upload_data: bool = False,  # noqa: ARG002 - nothing is uploaded
     ) -> None:
         """Run the stored job again in its directory, with the data and the options that it had."""
         launch = read_launch(self._run_dir)

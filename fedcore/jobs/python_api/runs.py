@@ -84,6 +84,7 @@ def run(
     validation_sites: Sequence[str] = (),
     namespace: str | None = None,
     context: str | None = None,
+    upload_data: bool = False,
     run_dir: Path | str | None = None,
     report: bool = True,
     wait: bool = True,
@@ -130,6 +131,9 @@ def run(
         The sites that only evaluate the model.
     namespace, context : str, optional
         The namespace and the kubeconfig context of a cluster. By default, the current ones.
+    upload_data : bool, default False
+        Whether to ship files that look like data or trained models without asking. If nobody can
+        be asked, a job with such files is refused otherwise.
     run_dir : path or str, optional
         Directory for the files of a local run. A run that it contains continues; the task's code
         may then have changed only after a failure. Default: ``runs/<UTC>-<job>``.
@@ -172,9 +176,10 @@ def run(
             f"a {kind} has the data of one worker; pass a function that takes a context and "
             f"returns the {kind} of that worker"
         )
-    if on == "local" and (sites or validation_sites):
-        argument = "sites" if sites else "validation_sites"
-        raise RunError(f'{argument} needs on="hub" or on="kubernetes"')
+    remote = {"sites": sites, "validation_sites": validation_sites, "upload_data": upload_data}
+    misplaced = [name for name, value in remote.items() if value]
+    if on == "local" and misplaced:
+        raise RunError(f'{misplaced[0]} needs on="hub" or on="kubernetes"')
     if on != "local" and (simulate or run_dir is not None):
         argument = "simulate" if simulate else "run_dir"
         raise RunError(f'{argument} needs on="local"')
@@ -206,7 +211,9 @@ def run(
             project, Path(run_dir) if run_dir else None, report=report, simulated=simulate
         )
     else:
-        handle = submit_elsewhere(project, connection.backend, sites, validation_sites)
+        handle = submit_elsewhere(
+            project, connection.backend, sites, validation_sites, upload_data=upload_data
+        )
     started = _wrap(handle, connection)
     return started.wait() if wait else started
 
@@ -329,6 +336,7 @@ class Run:
         strategy: Callable[[StrategyContext], Strategy] | None = None,
         project: Path | str | None = None,
         changes: Mapping[str, object] | None = None,
+        upload_data: bool = False,
         wait: bool = True,
     ) -> Run:
         """Continue the run from its latest checkpoint, as ``fedcore resume`` does.
@@ -345,6 +353,8 @@ class Run:
             Folder with changed files.
         changes : mapping, optional
             New values of fields, such as ``{"spec.quorum.percent": 50}``.
+        upload_data : bool, default False
+            Whether to ship new files that look like data or trained models without asking.
         wait : bool
             Whether to show the progress until the run has ended.
 
@@ -367,9 +377,10 @@ class Run:
         }
         requested_at = current_time()
         if task is None and strategy is None:
-            self._job.resume(project=folder, assignments=assignments)
+            self._job.resume(project=folder, assignments=assignments, upload_data=upload_data)
         else:
-            resume_with_code(self._job, files, folder, assignments + _to_assignments(entrypoints))
+            assignments += _to_assignments(entrypoints)
+            resume_with_code(self._job, files, folder, assignments, upload_data=upload_data)
         self._resumed_at = requested_at
         return self.wait() if wait else self
 

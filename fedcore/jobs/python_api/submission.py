@@ -117,12 +117,22 @@ def submit_locally(
 
 
 def submit_elsewhere(
-    project: PythonProject, backend: Backend, sites: Sequence[str], validation_sites: Sequence[str]
+    project: PythonProject,
+    backend: Backend,
+    sites: Sequence[str],
+    validation_sites: Sequence[str],
+    *,
+    upload_data: bool,
 ) -> JobHandle:
     """Ship a project to a hub or a cluster. Generated files need a temporary folder for that."""
     has_name = isinstance(project.job, Path) or "name" in project.job.get("metadata", {})
     request = RunRequest(
-        Path(), project.assignments, tuple(sites), tuple(validation_sites), may_rename=not has_name
+        Path(),
+        project.assignments,
+        tuple(sites),
+        tuple(validation_sites),
+        may_rename=not has_name,
+        upload_data=upload_data,
     )
     if isinstance(project.job, Path) and not project.files:
         return backend.submit(replace(request, path=project.job))
@@ -145,6 +155,8 @@ def resume_with_code(
     files: Mapping[str, bytes],
     folder: Path | None,
     assignments: tuple[tuple[str, str], ...],
+    *,
+    upload_data: bool,
 ) -> None:
     """Continue a job with newly generated files, and with those of a folder if there is one."""
     spec = job.definition().spec.model_dump(mode="json", by_alias=True, exclude_unset=True)
@@ -152,7 +164,7 @@ def resume_with_code(
     if job.place != "local":
         with TemporaryDirectory() as shipped:
             _gather_files(project, folder, Path(shipped))
-            job.resume(project=Path(shipped), assignments=assignments)
+            job.resume(project=Path(shipped), assignments=assignments, upload_data=upload_data)
         return
 
     if folder is not None:

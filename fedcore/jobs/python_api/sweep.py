@@ -32,6 +32,7 @@ def sweep(
     parallel: int | None = None,
     namespace: str | None = None,
     context: str | None = None,
+    upload_data: bool = False,
 ) -> SweepTable:
     """Run a job with several settings and seeds, as ``fedcore sweep`` does.
 
@@ -60,6 +61,8 @@ def sweep(
         Number of jobs at a time on a cluster; by default 4.
     namespace, context : str, optional
         The namespace and the kubeconfig context of a cluster. By default, the current ones.
+    upload_data : bool, default False
+        Whether a cluster may get files that look like data or trained models.
 
     Returns
     -------
@@ -85,6 +88,8 @@ def sweep(
     arguments = [f"--{name}={value}" for name, value in options.items() if value is not None]
     if simulate:
         arguments.append("--simulate")
+    if upload_data:
+        arguments.append("--upload-data")
     for path, values in (grid or {}).items():
         if isinstance(values, str):
             raise TypeError(f"the grid needs a list of values for {path}, not a string")

@@ -94,6 +94,7 @@ class KubernetesRunner:
     file: Path
     backend: KubernetesBackend
     parallel: int
+    upload_data: bool = False
 
     def check(self, assignments: Assignments) -> FederatedJob:
         """Validate the job. Its code may need packages that only the cluster has."""
@@ -119,7 +120,8 @@ class KubernetesRunner:
         for run in runs:
             prefix = run.job.name[: MAX_JOB_NAME_LENGTH - len(run.digest) - 1]
             name = f"{prefix}-{run.digest}"
-            request = RunRequest(self.file, (*run.assignments, ("metadata.name", name)))
+            assignments = (*run.assignments, ("metadata.name", name))
+            request = RunRequest(self.file, assignments, upload_data=self.upload_data)
             try:
                 active.append((run, existing.get(name) or self.backend.submit(request)))
             except JobError as error:

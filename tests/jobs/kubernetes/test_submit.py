@@ -52,7 +52,8 @@ def edit(project, old, new):
 @pytest.mark.parametrize("template", templates())
 def test_every_template_can_be_submitted(tmp_path, template):
     init("mine", tmp_path, template)
-    config_maps, job = objects(tmp_path / "mine")
+    has_tables = any((tmp_path / "mine").glob("*.csv"))
+    config_maps, job = objects(tmp_path / "mine", *["--upload-data"] * has_tables)
     shipped = parse_job(job, "output").spec.project
     assert list(shipped.config_maps) == [one["metadata"]["name"] for one in config_maps]
     assert bool(shipped.requirements) == (tmp_path / "mine/requirements.txt").exists()
@@ -128,7 +129,7 @@ def test_an_option_that_cannot_take_effect_is_refused(project, option, said):
 def test_files_can_be_ignored_but_not_the_task(project):
     plain = objects(project)
     (project / "last.ckpt").touch()
-    assert objects(project) != plain
+    assert objects(project, "--upload-data") != plain
     (project / ".fedcoreignore").write_text("*.ckpt")
     assert objects(project) == plain
     (project / ".fedcoreignore").write_text("*.py")
@@ -206,7 +207,7 @@ def test_a_job_from_python_gets_a_free_name_unless_it_has_one(
     monkeypatch.chdir(tmp_path)
     assignments = (("spec.task.entrypoint", "mean:Mean"),)
     project = PythonProject(job, default, assignments, {"mean.py": b"Mean = None"})
-    submission = submit_elsewhere(project, Preparing(), (), ())
+    submission = submit_elsewhere(project, Preparing(), (), (), upload_data=False)
     assert submission.job["metadata"]["name"] == name
     assert submission.config_maps[0]["metadata"]["name"].startswith(f"{name}-project-")
 
@@ -288,10 +289,16 @@ def test_a_dry_run_takes_the_sites_from_the_terms_or_needs_their_names(project):
     assert "name them with --sites" in without_terms.stderr
 
 
-def test_images_in_the_project_are_pointed_out(project):
+@pytest.mark.parametrize("name", ["patients.csv", "scan.png", "best.pt"])
+def test_without_a_terminal_data_is_uploaded_only_with_the_flag(project, name):
     assert "warning" not in dry_run(project).stderr
-    (project / "scan.png").touch()
-    assert "look like data or trained models: scan.png" in dry_run(project).stderr
+    (project / name).touch()
+    refusal = dry_run(project, code=2).stderr
+    assert f"nobody can be asked about {name}" in refusal
+    assert "--upload-data" in refusal
+    assert name in dry_run(project, "--upload-data").stderr
+    (project / ".fedcoreignore").write_text(name)
+    assert name not in dry_run(project).stderr
 
 
 @pytest.mark.slow

@@ -237,7 +237,11 @@ class HubJobHandle(DirectoryJob):
 
     @as_job_error()
     def resume(
-        self, *, project: Path | None = None, assignments: Sequence[tuple[str, str]] = ()
+        self,
+        *,
+        project: Path | None = None,
+        assignments: Sequence[tuple[str, str]] = (),
+        upload_data: bool = False,  # noqa: ARG002 - nothing is uploaded
     ) -> None:
         """Queue the job again. The sites have to approve a change of its terms."""
         if project is not None:
@@ -271,7 +275,8 @@ class HubJobHandle(DirectoryJob):
         if note is None:
             return
         self._messenger.say(note)
-        if not self._messenger.confirm("Resume the job?"):
+        # No data leaves, so the command is consent enough if nobody can be asked.
+        if self._messenger.confirm("Resume the job?") is False:
             raise JobError("the job was not changed")
 
     def _change_job(self, request: HubJobRequest, assignments: Sequence[tuple[str, str]]) -> object:

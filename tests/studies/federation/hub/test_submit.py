@@ -29,13 +29,13 @@ def test_the_sites_get_a_snapshot_with_its_data_files(federation, fedcore):
         ".fedcoreignore": "/a\n/b\n/c\n",
     }
     write_project(federation.folder, {}, TASK | files | {"requirements.txt": "polars\n"})
-    said = fedcore("run", "--on=hub", ".", "--detach", "--set", "metadata.name=study")
+    options = ("--on=hub", "--detach", "--upload-data", "--set", "metadata.name=study")
+    said = fedcore("run", ".", *options)
     assert "4 files: requirements.txt, rows.csv, schema.json, task.py" in said
-    assert "look like data or trained models: rows.csv" in said
     assert "these metrics: loss, accuracy, roc_auc" in said
     assert "The hub is not running" in said
     Path("schema.json").write_text("[]")
-    fedcore("run", "--on=hub", "job.yaml", "--detach", "--set", "metadata.name=study")
+    fedcore("run", "job.yaml", *options)
     jobs = list_jobs(federation.hub.jobs)
     archives = [
         read_archive(job.archive.read_bytes(), job.read_request().project.sha256) for job in jobs
