@@ -20,6 +20,7 @@ from fedcore.extension import find_extension
 from fedcore.integrations.scripts.export.run import export_script
 from fedcore.jobs.evaluation_project import find_code
 from fedcore.jobs.local.environment import DATA_VARIABLE, worker_variables
+from fedcore.jobs.local.launch import read_launch
 from fedcore.protocol.run_files import EVENTS, JOB, SITE_REPORT
 from fedcore.runs.model_files import describe_loading
 from fedcore.shipping.errors import ProjectError
@@ -85,7 +86,7 @@ def _export_with_script(
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise ValueError(f"{folder} exists and is not an empty folder; choose another name")
     # A script may also read this variable itself.
-    data = options.data or os.environ.get(DATA_VARIABLE)
+    data = options.data or os.environ.get(DATA_VARIABLE) or _find_training_data(model)
     data_path = data_of_worker(Path(data).absolute(), 0) if data else None
     if data_path is not None:
         os.environ[DATA_VARIABLE] = str(data_path)
@@ -100,7 +101,7 @@ def _export_with_script(
         if not options.is_confirmed and not (is_own and has_own_variables):
             _ask(project / name, job)
         print(printable(f"running {name} without training, in a temporary copy"), file=sys.stderr)
-        os.environ.update(worker_variables(job.spec))
+        os.environ.update(worker_variables(job.spec), FEDCORE_EXPORT="1")
         result = export_script(job.spec, project, model, data_path, folder)
 
     print(printable(f"created {folder}: {first_names(result.files, _MAX_FILES)}"))
@@ -117,6 +118,15 @@ def _export_with_script(
         )
     for remark in result.remarks:
         print(printable(remark), file=sys.stderr)
+
+
+def _find_training_data(model: Path) -> Path | None:
+    """Return the data of the first worker of a local run, if it is still there."""
+    launch = read_launch(model.parent)
+    if launch is None or not launch.environment.get(DATA_VARIABLE):
+        return None
+    data = data_of_worker(Path(launch.directory, launch.environment[DATA_VARIABLE]), 0)
+    return data if data is not None and data.exists() else None
 
 
 def _is_own(script: Path, model: Path, project: Path | None) -> bool:

@@ -36,11 +36,11 @@ from fedcore.protocol.events import (
 from fedcore.protocol.lineage import Lineage
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import EVENTS, LEDGER, RESULTS, SPOOL, START_MODEL, STATE
+from fedcore.runs.agreed_values import read_agreed_values
 from fedcore.runs.continuation import RunMismatchError, check_same_job, check_same_run, reopen_run
 from fedcore.runs.event_log import EventLog
 from fedcore.runs.event_reader import count_continuations, read_end, read_events, read_run_id
 from fedcore.runs.formats.migration import migrate_run
-from fedcore.runs.model_files import read_agreed_values
 from fedcore.runs.state import RunState
 from fedcore.runs.stored_job import store_job
 from fedcore.runs.trackers import RunInfo

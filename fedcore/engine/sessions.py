@@ -105,13 +105,19 @@ class Sessions:
             self._rejoin_round(worker, now)
 
         # 4. The features extend the reply, and may find that another worker has to go.
-        welcome = make_welcome(state.spec, state.run_id, worker)
-        for feature in features:
-            welcome = feature.on_register(hello, welcome)
-        if state.is_evaluator(hello.index):
-            for feature in self._features:
-                feature.on_evaluator_register(hello)
+        welcome = self._welcome(worker, hello)
         self._carry_out_evictions(now)
+        return welcome
+
+    def _welcome(self, worker: Worker, hello: Hello) -> Welcome:
+        """Tell the features of an accepted registration, and return the reply."""
+        state = self._state
+        welcome = make_welcome(state.spec, state.run_id, worker)
+        for feature in self._features:
+            if state.is_evaluator(hello.index):
+                feature.on_evaluator_register(hello)
+            else:
+                welcome = feature.on_register(hello, welcome)
         return welcome
 
     def _carry_out_evictions(self, now: float) -> None:

@@ -127,8 +127,8 @@ def _choose_stored(values: Mapping[str, object]) -> dict[str, str]:
             texts[name] = text
         elif is_asked_for:
             raise TaskRefusedError(
-                f"a stored value may have {MAX_VALUE_CHARS:,} characters as JSON; pass a longer one "
-                "without fedcore.Stored, and save it in a file of its own",
+                f"a stored value may have {MAX_VALUE_CHARS:,} characters as JSON; pass a longer "
+                "one without fedcore.Stored, and save it in a file of its own",
                 name,
             )
     return texts

@@ -119,7 +119,7 @@ def test_a_damaged_image_is_named(set_up, tmp_path):
     write_images(tmp_path / "site-0", SITES[0])
     for image in (tmp_path / "site-0/red").iterdir():
         image.write_bytes(image.read_bytes()[:60])
-    with pytest.raises(OSError, match=r"cannot read .*red/\d+\.png"):
+    with pytest.raises(ValueError, match=r"cannot read 30 files of red, such as .*red/\d+\.png"):
         set_up(0)
 
 
@@ -129,9 +129,31 @@ def test_its_prediction_needs_no_fedcore(run_on_images, tmp_path):
     (tmp_path / "project/fedcore.py").write_text("raise ImportError")
     images = [tmp_path / f"site-0/{name}/0.png" for name in CLASSES]
     command = [sys.executable, tmp_path / "project/predict.py", run_dir / "best.safetensors"]
-    command += [*images, "--size=32", "--classes", *reversed(CLASSES)]
-    lines = subprocess.check_output(command, text=True, timeout=HANG_SECONDS).splitlines()
-    assert [line.split()[1] for line in lines] == CLASSES
+    lines = subprocess.check_output([*command, *images], text=True, timeout=HANG_SECONDS)
+    assert [line.split()[1] for line in lines.splitlines()] == CLASSES
+
+
+def test_its_model_remembers_the_classes(run_on_images, tmp_path):
+    run_dir = run_on_images("--rounds=1", "--workers=1", arguments=["--size", "32"])
+    by_class = read_summary(run_dir).metrics_by_class["balanced_accuracy"]
+    assert [result.name for result in by_class] == CLASSES
+
+    def run(*arguments):
+        command = [sys.executable, "-m", "fedcore.cli.main", *arguments]
+        options = {"cwd": tmp_path, "timeout": HANG_SECONDS}
+        return subprocess.run(command, capture_output=True, text=True, **options)
+
+    assert run("export", run_dir, "-o", "exported").returncode == 0
+    exported = torch.load(tmp_path / "exported/classifier.pt")
+    assert (exported["classes"], exported["size"]) == (CLASSES, 32)
+
+    (tmp_path / "site-0/red").rename(tmp_path / "site-0/Red")
+    for command in (["evaluate", "--run-dir=test"], ["export", "-o", "other"]):
+        done = run(*command, run_dir, "--data=site-0")
+        assert done.returncode != 0
+        assert '["Red", "blue", "green"] instead of' in " ".join(
+            (done.stdout + done.stderr).split()
+        )
 
 
 def test_it_trains_the_mean(run_on_images, set_up, tmp_path):

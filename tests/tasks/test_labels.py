@@ -115,7 +115,7 @@ def test_the_longest_fingerprint_fits_into_a_hello(length):
 
 
 def test_only_classes_and_marked_values_are_stored():
-    folder = SimpleNamespace(class_to_idx={"dog": 1, "cat": 0})
+    folder = Holder(class_to_idx={"dog": 1, "cat": 0})
     labels = find_labels([folder], {"words": ["secret"], "size": Stored(224)})
     assert labels.values == {"classes": '["cat", "dog"]', "size": "224"}
     assert find_labels([folder], {"classes": None}).values == {}

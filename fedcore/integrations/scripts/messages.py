@@ -234,6 +234,8 @@ class Description:
     snapshot: ScriptSnapshot
     roles: dict[str, str]
     fingerprint: str
+    agreed: dict[str, str]
+    """See `fedcore.tasks.labels.Labels.values`."""
     evaluates: bool
     partial_work: bool
     batch_size: int

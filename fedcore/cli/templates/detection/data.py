@@ -6,6 +6,7 @@ from collections import defaultdict
 
 import torch
 from model import LABELS, read_image
+from PIL import ExifTags, Image
 
 
 class CocoImages(torch.utils.data.Dataset):
@@ -13,8 +14,11 @@ class CocoImages(torch.utils.data.Dataset):
 
     def __init__(self, folder, *, held_out):
         self.folder = folder
-        coco = json.loads((folder / "annotations.json").read_text(encoding="utf-8"))
+        coco = json.loads((folder / "annotations.json").read_bytes())
         self.images = [image for image in coco["images"] if is_held_out(image) == held_out]
+        for image in self.images:
+            check_size(self.path_of(image), image)
+        image_ids = {image["id"] for image in coco["images"]}
 
         # Go by the names of the classes, because each site's tool may number them differently.
         label_of_name = {name: label for label, name in LABELS.items()}
@@ -24,6 +28,8 @@ class CocoImages(torch.utils.data.Dataset):
             name = name_of_id[annotation["category_id"]]
             if name not in label_of_name:
                 raise ValueError(f"the class {name!r} is not in LABELS; add it in model.py")
+            if annotation["image_id"] not in image_ids:
+                raise ValueError(f"{folder} lists no image with the id {annotation['image_id']!r}")
             left, top, width, height = annotation["bbox"]
             box = [left, top, left + width, top + height]
             is_crowd = bool(annotation.get("iscrowd"))
@@ -35,7 +41,20 @@ class CocoImages(torch.utils.data.Dataset):
     def __getitem__(self, index):
         image = self.images[index]
         target = make_target(self.annotations[image["id"]])
-        return read_image(self.folder / image["file_name"]), target, patient_of(image)
+        return read_image(self.path_of(image)), target, patient_of(image)
+
+    def path_of(self, image):
+        return self.folder / image["file_name"].replace("\\", "/")  # as Windows writes it
+
+
+def check_size(path, image):
+    """Refuse boxes that were drawn on another size of an image, or before it was turned upright."""
+    with Image.open(path) as file:
+        lies_on_its_side = file.getexif().get(ExifTags.Base.Orientation, 1) >= 5
+        size = file.size[::-1] if lies_on_its_side else file.size
+    listed = (image.get("width") or size[0], image.get("height") or size[1])
+    if listed != size:
+        raise ValueError(f"a viewer shows {path} with the size {size}, not {listed} as listed")
 
 
 def patient_of(image):

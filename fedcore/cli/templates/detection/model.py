@@ -1,7 +1,7 @@
 """The classes, the network and the image reader, for training and for prediction."""
 
 import torch
-from PIL import Image
+from PIL import Image, ImageOps
 from torch import nn
 from torchvision.models.detection.anchor_utils import AnchorGenerator
 from torchvision.models.detection.fcos import FCOS, FCOSHead
@@ -10,16 +10,18 @@ from torchvision.transforms.v2 import functional
 # The same at all sites, also if a site lacks a class. torchvision keeps 0 for the background.
 LABELS = {1: "nodule", 2: "cyst"}
 SIZE = 64  # images are resized so that their shorter side has this many pixels
-READER = "Pillow, 8-bit RGB, without EXIF rotation"
+READER = "Pillow, 8-bit RGB, upright, on white"
 
 
 def read_image(path):
-    """Return an image as floats from 0 to 1, of shape (3, height, width)."""
+    """Return an image as a viewer shows it, as floats from 0 to 1 of shape (3, height, width)."""
     with Image.open(path) as image:
         # Pillow would turn every value above 255 into white.
         if image.mode.startswith(("I", "F")):
             raise ValueError(f"{path} has more than 8 bits; scale it in read_image of model.py")
-        pixels = functional.to_image(image.convert("RGB"))
+        upright = ImageOps.exif_transpose(image).convert("RGBA")
+    paper = Image.new("RGBA", upright.size, "white")
+    pixels = functional.to_image(Image.alpha_composite(paper, upright).convert("RGB"))
     return functional.to_dtype(pixels, torch.float32, scale=True)
 
 

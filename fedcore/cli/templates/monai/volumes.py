@@ -11,9 +11,12 @@ def find_cases(folder, classes, channels):
     """Return the files of each case in imagesTr/ and labelsTr/, after checking their headers."""
     check_class_names(folder / "dataset.json", classes)
     # The Decathlon's archives also have hidden files, which are no volumes.
-    images = sorted((folder / "imagesTr").glob("[!.]*.nii*"))
+    files = sorted((folder / "imagesTr").glob("[!.]*"))
+    images = [file for file in files if file.name.lower().endswith((".nii", ".nii.gz"))]
     if not images:
         raise ValueError(f"{folder} needs NIfTI files, such as imagesTr/case_1.nii.gz")
+    if others := [file.name for file in files if file not in images]:
+        print(f"warning: left out what is no NIfTI file in {folder / 'imagesTr'}: {others}")
     cases = [{"image": image, "label": folder / "labelsTr" / image.name} for image in images]
     for case in cases:
         check_headers(case["image"], case["label"], channels)
@@ -25,7 +28,7 @@ def check_class_names(path, classes):
     if not path.exists():
         return
     expected = {str(label): name.lower() for label, name in enumerate(classes, start=1)}
-    labels = json.loads(path.read_text(encoding="utf-8")).get("labels", {})
+    labels = json.loads(path.read_bytes()).get("labels", {})
     for key, value in labels.items():
         # The Decathlon maps numbers to names, and nnU-Net names to numbers.
         label, name = (key, value) if key.isdigit() else (str(value), key)

@@ -33,11 +33,16 @@ def find_cases(folder, dataset):
 
     ending = dataset["file_ending"]
     images_by_name = {}
+    others = []
     for image in sorted(folder.glob("imagesTr/[!.]*")):
         if match := re.fullmatch(rf"(.+)_\d{{4}}{re.escape(ending)}", image.name):
             images_by_name.setdefault(match[1], []).append(image)
+        else:
+            others.append(image.name)
     if not images_by_name:
         raise ValueError(f"{folder} has no images such as imagesTr/case_0000{ending}")
+    if others:
+        print(f"warning: left out what is not named like case_0000{ending} in {folder}: {others}")
 
     reader = find_reader(dataset)()
     return {
@@ -50,7 +55,7 @@ def check_description(file, dataset):
     """Refuse a site whose own dataset.json gives the numbers in its files another meaning."""
     if not file.exists():
         return
-    own = json.loads(file.read_text())
+    own = json.loads(file.read_bytes())
     for field in ("labels", "channel_names"):
         # The order doesn't matter here, since only that of the project is used.
         if own.get(field) != dataset[field]:

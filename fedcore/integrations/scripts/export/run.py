@@ -26,7 +26,7 @@ from fedcore.integrations.scripts.script_side.model import find_mismatch
 from fedcore.integrations.scripts.worker_side.task import ScriptTask
 from fedcore.protocol.agreed_values import AgreedValues, describe_difference
 from fedcore.protocol.sums import parse_totals
-from fedcore.runs.model_files import read_agreed_values
+from fedcore.runs.agreed_values import read_agreed_values
 from fedcore.tasks.context import Context, context_arguments
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 from fedcore.tasks.sums import Sums, look_up
