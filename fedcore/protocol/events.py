@@ -862,6 +862,7 @@ class ValuesAgreed(Event):
 
     event: Literal["values_agreed"] = "values_agreed"
     agreed: AgreedValues
+    """`hashes` and `values` by name, and whether the model's file has them (`is_in_model`)."""
 
 
 class ErrorRepeated(Event):
@@ -960,6 +961,7 @@ LogEvent: TypeAlias = (
     | EvaluationFailed
     | FinishFailed
     | WorkerWarned
+    | ValuesAgreed
     | ErrorRepeated
     | RunFinished
     | ModelDelivered
