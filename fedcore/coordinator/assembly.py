@@ -13,6 +13,7 @@ from fedcore.engine.evaluation_job import EvaluationJob
 from fedcore.engine.features.algorithm_terms import AlgorithmTerms, algorithm_fields
 from fedcore.engine.features.balancing import Balancing, BalancingAdvice
 from fedcore.engine.features.client_states import ClientStates
+from fedcore.engine.features.divergence import Divergence
 from fedcore.engine.features.model_selection import ModelSelection, SelectionState
 from fedcore.engine.features.progress_events import ProgressEvents
 from fedcore.engine.features.sample_limits import SampleLimits
@@ -124,7 +125,7 @@ def _select_features(state: SharedState, protocol: RoundProtocol, scheme: Scheme
     spec = state.spec
     features: list[Feature] = [ProgressEvents(state)]
     if not spec.only_evaluates:
-        features.append(ModelSelection(state))
+        features += [Divergence(state), ModelSelection(state)]
     if algorithm_fields(spec):
         features.append(AlgorithmTerms(state))
     if spec.strategy is not None:

@@ -5,14 +5,14 @@ A failure raises `StartupError`, which names the setting and the file.
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 from contextlib import ExitStack
 from dataclasses import replace
 from tempfile import TemporaryFile
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, BinaryIO
 
-from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.text import shorten
 from fedcore.aggregation.tensors.model_file import (
     CheckedLayout,
@@ -60,16 +60,15 @@ def read_token_key(path: Path | None) -> str:
 
 
 def open_initial(path: Path, spool: Path, sha256: str | None = None) -> Upload:
-    """Open and validate the job's initial weights.
+    """Copy the job's initial weights into the folder ``spool``, and validate the copy.
 
-    Half-precision tensors are converted to float32, in a copy in the folder ``spool``. Many
-    checkpoints store in bfloat16 a network that trains in float32, and small training steps would
-    be lost in half precision.
+    The weights are used only once a worker has registered, and the file may change until then.
+
+    Half-precision tensors are converted to float32. Many checkpoints store in bfloat16 a network
+    that trains in float32, and small training steps would be lost in half precision.
     """
     try:
-        if sha256 is not None:
-            _check_sha256(path, sha256)
-        file, checked = _open_checked(path, spool)
+        file, checked = _copy_checked(path, spool, sha256)
     except OSError as error:
         raise StartupError(f"{_INITIAL_FIELD}: {path}: {error.strerror}") from None
     return Upload(
@@ -83,37 +82,48 @@ def open_initial(path: Path, spool: Path, sha256: str | None = None) -> Upload:
     )
 
 
-def _check_sha256(path: Path, expected: str) -> None:
-    actual = hash_file(path)
-    if actual != expected:
-        raise StartupError(
-            f"{_INITIAL_FIELD}: {path} has the SHA-256 {actual}, but initialWeightsSha256 is "
-            f"{expected}"
-        )
-
-
-def _open_checked(path: Path, spool: Path) -> tuple[SpoolFile, CheckedLayout]:
-    """Return the open, validated start file, or its copy in float32."""
+def _copy_checked(path: Path, spool: Path, sha256: str | None) -> tuple[SpoolFile, CheckedLayout]:
+    """Return an open, validated copy of the start file, without half precision."""
     with ExitStack() as cleanup:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        cleanup.callback(os.close, descriptor)
-        file = SpoolFile(descriptor, os.fstat(descriptor).st_size)
-        checked = check_file(file.readinto_at, file.position)
+        with path.open("rb") as source:
+            copy = _create_nameless_file(spool)
+            cleanup.callback(os.close, copy.descriptor)
+            actual = _copy_and_hash(source, copy)
+        if sha256 not in {None, actual}:
+            raise StartupError(
+                f"{_INITIAL_FIELD}: {path} has the SHA-256 {actual}, but initialWeightsSha256 is "
+                f"{sha256}"
+            )
+        checked = check_file(copy.readinto_at, copy.position)
         if isinstance(checked, Rejected):
             raise StartupError(
                 f"{_INITIAL_FIELD}: {path} cannot be used: {checked.reason}: {checked.detail}"
             )
         _check_totals(path, checked.layout)
         if not has_half_precision(checked.layout):
-            cleanup.pop_all()  # the file is used as it is, so it stays open
-            return file, checked
+            cleanup.pop_all()  # the copy is used as it is, so it stays open
+            return copy, checked
 
-        # The copy has no name, and lasts as long as the duplicate of its descriptor.
-        spool.mkdir(parents=True, exist_ok=True)
-        with TemporaryFile(dir=spool) as temporary:
-            copy = SpoolFile(os.dup(temporary.fileno()))
-        widened = write_widened(StoredFile(checked, file.readinto_at), copy.write)
-        return copy, CheckedLayout(replace(widened.layout, lineage=checked.layout.lineage))
+        wide_copy = _create_nameless_file(spool)
+        widened = write_widened(StoredFile(checked, copy.readinto_at), wide_copy.write)
+        return wide_copy, CheckedLayout(replace(widened.layout, lineage=checked.layout.lineage))
+
+
+def _create_nameless_file(folder: Path) -> SpoolFile:
+    """Return a new file that lasts until its descriptor is closed."""
+    folder.mkdir(parents=True, exist_ok=True)
+    with TemporaryFile(dir=folder) as temporary:
+        return SpoolFile(os.dup(temporary.fileno()))
+
+
+def _copy_and_hash(source: BinaryIO, copy: SpoolFile) -> str:
+    """Copy as many bytes as a file has now, and return their SHA-256."""
+    digest = hashlib.sha256()
+    for _ in range(0, os.fstat(source.fileno()).st_size, PIECE_BYTES):
+        piece = source.read(PIECE_BYTES)
+        digest.update(piece)
+        copy.write(memoryview(piece))
+    return digest.hexdigest()
 
 
 def _check_totals(path: Path, layout: Layout) -> None:

@@ -427,6 +427,9 @@ class Runtime:
         # Count this upload's file as free: later uploads reuse it, and the estimate includes them.
         if upload is not None and isinstance(upload.file, SpoolFile):
             room = room._replace(free_bytes=room.free_bytes + upload.size_bytes)
+        # So is the copy of the start file, which is deleted before the first round.
+        if self._start_file is not None:
+            room = room._replace(free_bytes=room.free_bytes + self._start_file.size_bytes)
         check_room(self._scheme, model.checked.layout, room)
 
     async def _with_layout(self, source: Upload, layout: Layout) -> Upload:
@@ -485,7 +488,7 @@ class Runtime:
             self.handle(msg.SumIsDurable())
 
     def _release_upload(self, upload: Upload) -> None:
-        # The start file is the user's, and not part of the spool.
+        # The copy of the start file is not part of the spool.
         if upload is self._start_file and isinstance(upload.file, SpoolFile):
             os.close(upload.file.descriptor)
         else:

@@ -14,7 +14,7 @@ from fedcore.spec.indexes import format_indexes
 from fedcore.spec.main_metric import TEST_PREFIX
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
     from fedcore.engine.feature import Feature
     from fedcore.engine.membership import Worker
@@ -121,6 +121,12 @@ def summarize_evaluation(
     )
     metric_indexes = {name: held for name, held in holders.items() if held != indexes}
 
+    # 5. Tell a model that fails everywhere from a fault in the data of some workers.
+    everywhere = _find_common_failures([*validations.values(), *tests.values()])
+    failed_everywhere = names.merge_names(
+        everywhere if validations else (), everywhere if tests else ()
+    )
+
     # Fields without content are None, which leaves them out of the event log.
     event = VersionEvaluated(
         version=version,
@@ -137,6 +143,7 @@ def summarize_evaluation(
         metric_samples=metric_samples or None,
         single_site=single_site or None,
         failed=names.merge_names(validation.failed, test.failed) or None,
+        failed_everywhere=failed_everywhere or None,
         mismatched=mismatched or None,
         noisy=noisy or None,
         pooled=names.merge_names(pooled_validation.pooled, pooled_test.pooled) or None,
@@ -147,6 +154,14 @@ def summarize_evaluation(
     )
     # Remember the evaluation in the state, and let the features add to the event.
     return note_evaluation(state, features, event)
+
+
+def _find_common_failures(evaluations: Sequence[ClientMetrics]) -> list[str]:
+    """Return the metrics that are known to have failed at every client."""
+    # A process that simulates several clients reports a failure if any of them has one.
+    if not evaluations or any(evaluation.clients > 1 for evaluation in evaluations):
+        return []
+    return sorted(set.intersection(*(set(evaluation.failed) for evaluation in evaluations)))
 
 
 def _find_holders(

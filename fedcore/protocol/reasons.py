@@ -43,6 +43,7 @@ class EndReason(StrEnum):
     TASK_FAILED = "TaskFailed"
     STRATEGY_FAILED = "StrategyFailed"
     UPDATES_REJECTED = "UpdatesRejected"
+    DIVERGED = "Diverged"
     COORDINATOR_FAILED = "CoordinatorFailed"
     UNSUPPORTED_ADMISSION = "UnsupportedAdmission"
     SITE_REFUSED = "SiteRefused"
@@ -70,6 +71,7 @@ EXIT_CODE: dict[EndReason, int] = {
     EndReason.TASK_FAILED: 1,
     EndReason.STRATEGY_FAILED: 1,
     EndReason.UPDATES_REJECTED: 1,
+    EndReason.DIVERGED: 1,
     EndReason.COORDINATOR_FAILED: 1,
     EndReason.UNSUPPORTED_ADMISSION: 1,
     EndReason.SITE_REFUSED: 1,

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.text import count, first_names, printable
 from fedcore.metrics.pooling import POOR_RESOLUTION
+from fedcore.protocol.reasons import EndReason
 from fedcore.runs.caveat_sentences import describe_worker_caveats
 from fedcore.spec.main_metric import TEST_PREFIX
 
@@ -136,7 +137,8 @@ def describe_note(site: str, note: str) -> str:
 
 def _about_degradation(summary: RunSummary) -> Iterator[str]:
     found = summary.degradation
-    if found is None:
+    # The end of a job that has diverged says the same.
+    if found is None or summary.reason == EndReason.DIVERGED:
         return
     last = "NaN or infinity" if found.last is None else f"{found.last:.4g}"
     yield (

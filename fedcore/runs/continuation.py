@@ -18,7 +18,7 @@ from fedcore.protocol.events import (
     RunFinished,
     current_time,
 )
-from fedcore.protocol.reasons import EARLY_STOPS, Phase
+from fedcore.protocol.reasons import EARLY_STOPS, EndReason, Phase
 from fedcore.protocol.run_files import (
     EVENTS,
     JOB,
@@ -174,6 +174,10 @@ def _lasting_obstacle(spec: Spec, path: Path) -> str:
 def find_resumption(path: Path) -> Resumption:
     """Return whether and how the run in a directory can go on, by the rules of `check_same_run`."""
     end = read_end(path)
+    if end is not None and end.reason == EndReason.DIVERGED:
+        return Resumption(
+            reason="NotAdvised", message="more rounds would start from its diverged model"
+        )
     if end is None or end.phase is not Phase.SUCCEEDED:
         return Resumption(reason="Possible")
     try:

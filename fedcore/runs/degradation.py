@@ -1,6 +1,7 @@
 """Notice a model that has ended far worse than it began.
 
-The limits are wide, so that overfitting and chance do not reach them.
+Its job may still succeed: `fedcore.engine.features.divergence` fails only a model that is beyond
+doubt.
 """
 
 from __future__ import annotations
@@ -8,7 +9,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from fedcore.spec.main_metric import TEST_PREFIX, TRAIN_PREFIX
+from fedcore.spec.main_metric import (
+    GOOD_WITHOUT_TRAINING,
+    TEST_PREFIX,
+    TRAIN_PREFIX,
+    has_fallen_far,
+)
 
 if TYPE_CHECKING:
     from fedcore.protocol.events import VersionEvaluated
@@ -19,11 +25,6 @@ _LOSS_FACTOR = 10
 _LOSS_FACTOR_ON_OTHER_DATA = 100
 _MAIN_FACTOR = 3
 """By how much a main metric may grow if lower is better."""
-_MAIN_DROP = 0.25
-_MAIN_DROP_SHARE = 1 / 3
-"""If higher is better, it must fall by both: this amount, and this share of its first value."""
-_GOOD_WITHOUT_TRAINING = {"precision", "recall", "calibration"}
-"""A useless model can be perfect by these metrics."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,11 +65,11 @@ def _is_far_worse(name: str, first: VersionEvaluated, last: VersionEvaluated) ->
 
     # Only the main metric on the same data is held to the narrower limits.
     if name != last.main_metric or not is_same_data:
-        return name in _LOSSES and _has_diverged(before, after, is_same_data=is_same_data)
-    if name.removeprefix(TEST_PREFIX) in _GOOD_WITHOUT_TRAINING:
+        return name in _LOSSES and _has_grown_far(before, after, is_same_data=is_same_data)
+    if name.removeprefix(TEST_PREFIX) in GOOD_WITHOUT_TRAINING:
         return False
     if last.mode == "max":
-        return before - after > max(_MAIN_DROP, _MAIN_DROP_SHARE * abs(before))
+        return has_fallen_far(before, after)
     return before > 0 and after > _MAIN_FACTOR * before
 
 
@@ -85,12 +86,12 @@ def _compare_training(state: RunState) -> Degradation | None:
         return None
     before, first_samples = state.train_losses[min(rounds)]
     after, last_samples = state.train_losses[max(rounds)]
-    if _has_diverged(before, after, is_same_data=first_samples == last_samples):
+    if _has_grown_far(before, after, is_same_data=first_samples == last_samples):
         return Degradation(TRAIN_PREFIX + "loss", before, after)
     return None
 
 
-def _has_diverged(before: float, after: float, *, is_same_data: bool) -> bool:
+def _has_grown_far(before: float, after: float, *, is_same_data: bool) -> bool:
     factor = _LOSS_FACTOR if is_same_data else _LOSS_FACTOR_ON_OTHER_DATA
     # A loss that can be negative, such as a log-density, has no meaningful ratio.
     return before > 0 and after > factor * before

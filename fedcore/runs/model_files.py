@@ -34,7 +34,7 @@ from fedcore.protocol.run_files import (
     SUMMARY,
     VERSIONS,
 )
-from fedcore.runs.event_reader import read_end, read_events
+from fedcore.runs.event_reader import read_end, read_events, read_run_id
 from fedcore.runs.summary import summarize
 
 if TYPE_CHECKING:
@@ -142,16 +142,32 @@ def _publishing(run_dir: Path) -> Iterator[None]:
 
 def _publish_newest(run_dir: Path) -> None:
     checkpoint = _find_newest(run_dir)
-    if checkpoint is not None and not _is_damaged(checkpoint):
+    if checkpoint is None or _is_damaged(checkpoint):
+        return
+    if not _has_foreign_checkpoints(run_dir):
         _publish(checkpoint, run_dir / MODEL, _describe_lineage(run_dir))
 
 
 def _publish_best(run_dir: Path, summary: RunSummary) -> None:
+    if _has_foreign_checkpoints(run_dir):
+        return
     checkpoint = _find_best(run_dir, summary)
     if checkpoint is None:
         (run_dir / BEST_MODEL).unlink(missing_ok=True)
     else:
         _publish(checkpoint, run_dir / BEST_MODEL, _describe_lineage(run_dir))
+
+
+def _has_foreign_checkpoints(run_dir: Path) -> bool:
+    """Return whether the newest checkpoint names another run than the event log does."""
+    newest = _find_newest(run_dir)
+    logged_run_id = read_run_id(run_dir)
+    if newest is None or not logged_run_id:
+        return False
+    try:
+        return bool(read_checkpoint_state(newest).get("run_id", logged_run_id) != logged_run_id)
+    except ValueError:
+        return False  # a damaged checkpoint names no run
 
 
 def _find_newest(run_dir: Path) -> Path | None:

@@ -33,6 +33,15 @@ _MODES: dict[str, Mode] = {
 MODES = _MODES | {TEST_PREFIX + name: mode for name, mode in _MODES.items()}
 """The metrics whose direction is known, in the order in which they become the default main
 metric."""
+GOOD_WITHOUT_TRAINING = frozenset({"precision", "recall", "calibration"})
+"""A useless model can be perfect by these metrics."""
+_FAR_DROP = 0.25
+_FAR_DROP_SHARE = 1 / 3
+
+
+def has_fallen_far(before: float, after: float) -> bool:
+    """Return whether a score has lost more than 0.25, and more than a third of its value."""
+    return before - after > max(_FAR_DROP, _FAR_DROP_SHARE * abs(before))
 
 
 def default_metric(names: Collection[str]) -> str | None:

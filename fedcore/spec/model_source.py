@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import re
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore.protocol.run_files import BEST_MODEL, MODEL
+
+if TYPE_CHECKING:
+    from fedcore.spec.status import SummaryStatus
 
 _BUCKET = "s3://"
 _JOB = "job:"
@@ -20,6 +23,8 @@ _JOB_FORM = (
     "a job must be job:NAME or job:NAME/best, where NAME is a job of the same namespace and may "
     "end in *"
 )
+PASSED_OVER = "has failed, has not trained, or has made its model far worse; name one in full"
+"""What to say of the matching jobs if `JobModel.accepts` none."""
 SOURCE_RULES = (
     (f"!self.startsWith('{_BUCKET}') || self.matches('^{_URL}$')", _URL_FORM),
     (f"!self.startsWith('{_JOB}') || self.matches('^{_JOB_MODEL}$')", _JOB_FORM),
@@ -36,7 +41,7 @@ class JobModel(NamedTuple):
 
     @property
     def is_pattern(self) -> bool:
-        """Whether it means the job that has succeeded last, among all that match."""
+        """Whether it means the job that has trained and succeeded last, among all that match."""
         return self.name.endswith("*")
 
     @property
@@ -49,6 +54,15 @@ class JobModel(NamedTuple):
         if self.is_pattern:
             return name.startswith(self.name.removesuffix("*"))
         return name == self.name
+
+    def accepts(self, summary: SummaryStatus | None) -> bool:
+        """Return whether a matching job that has succeeded with this summary is a candidate."""
+        if not self.is_pattern or summary is None:
+            return True
+        # A job that only evaluates has the model of another, which may be much older.
+        if summary.rounds == 0:
+            return False
+        return self.is_best or summary.degradation is None
 
 
 def check_source(source: str) -> str:

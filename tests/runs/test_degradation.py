@@ -1,6 +1,5 @@
 """A model that ends far worse than it began gets a warning, and an ordinary one does not."""
 
-import numpy as np
 import pytest
 
 from fedcore.protocol.events import VersionEvaluated
@@ -13,47 +12,23 @@ from fedcore.runs.degradation import find_degradation
 from fedcore.runs.state import RunState
 from fedcore.runs.summary import RunSummary
 from fedcore.spec.main_metric import MODES, default_metric
-from fedcore.tasks import Evaluated, Trained
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario
-
-
-class Descent:
-    """Minimizes w squared, which diverges at a rate above 1."""
-
-    def __init__(self, context):
-        self.rate = float(context.parameters["rate"])
-
-    def samples(self):
-        return 10
-
-    def initial_weights(self, seed):
-        return {"w": np.ones(1)}
-
-    def train(self, weights, work):
-        return Trained({"w": weights["w"] * (1 - 2 * self.rate)}, 10, weights["w"].item() ** 2)
-
-
-class Validated(Descent):
-    eval_samples = Descent.samples
-
-    def evaluate(self, weights):
-        return Evaluated(10, {"loss": weights["w"].item() ** 2})
 
 
 @pytest.mark.parametrize(
     ("task", "rate", "expected"),
     [
-        ("Validated", "1.5", {"metric": "loss", "first": 1, "last": 64}),
+        ("Validated", "1.2", {"metric": "loss", "first": 1, "last": pytest.approx(1.4**6)}),
         ("Descent", "1.5", {"metric": "train_loss", "first": 1, "last": 16}),
         ("Validated", "0.1", None),
     ],
 )
-def test_a_job_that_diverges_is_not_shown_as_a_plain_success(tmp_path, task, rate, expected):
+def test_a_job_that_gets_worse_is_not_shown_as_a_plain_success(tmp_path, task, rate, expected):
     spec = {
         "rounds": 3,
         "workers.replicas": 2,
-        "task.entrypoint": f"{__name__}:{task}",
+        "task.entrypoint": f"tests.engine.test_divergence:{task}",
         "task.parameters": {"rate": rate},
     }
     record = run_job(Scenario(0, spec, Faults(coordinator_crashes={9})), tmp_path)

@@ -4,8 +4,9 @@ import shutil
 
 import pytest
 
+from fedcore.reporting.write_report import read_summary
 from fedcore.runs.continuation import reopen_run
-from fedcore.runs.model_files import keep_ended_models, publish_newest_version
+from fedcore.runs.model_files import keep_ended_models, publish_best_version, publish_newest_version
 from support.checkpoints import write_checkpoint
 from tests.stored.commands import read_files
 from tests.stored.scenarios import list_formats, unpack
@@ -71,3 +72,17 @@ def test_an_earlier_checkpoint_does_not_pass_for_a_final_model_that_is_lost(run_
         (run_dir / name).unlink()
     reopen_run(run_dir)
     assert list(read_files(run_dir / "ended")) == ["round-1.safetensors"]
+
+
+def test_checkpoints_of_another_run_replace_no_model(run_dir):
+    models = [run_dir / "model.safetensors", run_dir / "best.safetensors"]
+    before = [model.read_bytes() for model in models]
+    shutil.rmtree(run_dir / "versions")
+    for version in (1, 2):
+        write_checkpoint(run_dir / "versions", version, b"other weights", run_id="another")
+
+    publish_newest_version(run_dir)
+    publish_best_version(run_dir, read_summary(run_dir))
+    keep_ended_models(run_dir)
+
+    assert [model.read_bytes() for model in models] == before

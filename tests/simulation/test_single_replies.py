@@ -15,7 +15,7 @@ SIMULATED = {"simulation.clients": 5, "workers.replicas": 2}
 class Client:
     def __init__(self, context):
         self.index = context.index
-        self.diverges = context.parameters.get("diverges") == str(self.index)
+        self.diverges = context.parameters.get("diverges") in {str(self.index), "all"}
 
     def samples(self):
         return 1 + self.index
@@ -97,3 +97,12 @@ def test_a_round_fails_without_the_clients_that_it_needs(tmp_path, options, reas
 def test_the_norms_of_unmasked_updates_are_recorded(tmp_path, options, norms):
     events = run(tmp_path, options).events
     assert {event.get("norm") for event in events if event["event"] == "update"} == norms
+
+
+@pytest.mark.parametrize("crashes", [set(), {9}])
+@pytest.mark.parametrize(("diverges", "reason"), [("all", "UpdatesRejected"), ("2", "Completed")])
+def test_a_private_simulation_fails_if_no_client_has_counted(tmp_path, diverges, reason, crashes):
+    private = {"privacy.unit": "client", "privacy.epsilon": 8, "privacy.clip": 1}
+    options = SIMULATED | private | {"task.parameters": {"diverges": diverges}}
+    record = run(tmp_path, options, coordinator_crashes=crashes)
+    assert (record.summary["reason"], record.summary["rounds_completed"]) == (reason, 3)

@@ -13,7 +13,7 @@ from fedcore.jobs.errors import JobError
 from fedcore.jobs.kubernetes.snapshot import take_snapshot
 from fedcore.jobs.kubernetes.watcher import list_objects
 from fedcore.spec.field_types import MAX_JOB_NAME_LENGTH
-from fedcore.spec.model_source import parse_job_model
+from fedcore.spec.model_source import JobModel, parse_job_model
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -70,15 +70,19 @@ def find_surplus(earlier: Sequence[Snapshot], keep: int, initial_weights: str | 
 
     # The last good model stays until there is another, however many jobs fail meanwhile.
     successes = [job for job in by_age if job.condition("Complete") is not None]
-    if successes:
-        last = max(successes, key=lambda job: (job.status.completion_time, job.created, job.name))
-        kept.add(last.name)
+    series = JobModel("*", is_best=False)
+    good = [job for job in successes if series.accepts(job.status.summary)]
+    kept.update(_find_last(jobs).name for jobs in (successes, good) if jobs)
 
     # The new job may start from an older one, which it has yet to read.
     start_model = parse_job_model(initial_weights)
     if start_model is not None:
         kept.add(start_model.name)
     return [job.name for job in by_age if job.name not in kept]
+
+
+def _find_last(jobs: Sequence[Snapshot]) -> Snapshot:
+    return max(jobs, key=lambda job: (job.status.completion_time, job.created, job.name))
 
 
 def delete_surplus(

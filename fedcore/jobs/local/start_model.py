@@ -11,8 +11,10 @@ from fedcore.protocol.events import RunStarted
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import EVENTS
 from fedcore.protocol.start_model import ModelLocation
+from fedcore.runs.account import for_status
 from fedcore.runs.event_reader import read_end, read_events, read_run_id
-from fedcore.spec.model_source import parse_job_model
+from fedcore.runs.summary import summarize
+from fedcore.spec.model_source import PASSED_OVER, parse_job_model
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -71,8 +73,11 @@ def _find_last_success(wanted: JobModel) -> Path:
             successes.append((end.time, run_dir))
     if not successes:
         raise ValueError(f"no run named {wanted.name} has succeeded (see `fedcore list`)")
-    _, run_dir = max(successes)
-    return run_dir
+    for _, run_dir in sorted(successes, reverse=True):
+        summary = summarize(read_events(run_dir / EVENTS), run_dir=run_dir)
+        if wanted.accepts(for_status(summary)):
+            return run_dir
+    raise ValueError(f"each run named {wanted.name} {PASSED_OVER}")
 
 
 def _read_job_name(log: Path) -> str:

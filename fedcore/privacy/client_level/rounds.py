@@ -9,25 +9,29 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from fedcore.engine.round_protocol import PlainRounds
+from fedcore.engine.state import EndRequest
 from fedcore.metrics.statistic import reveals_scores
 from fedcore.privacy.client_level.curator import expected_clients
 from fedcore.privacy.rounds import out_of_budget
 from fedcore.protocol.messages import Order, OrderKind, ReportContent
-from fedcore.protocol.reasons import Result
+from fedcore.protocol.reasons import EndReason, Result
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from fedcore.engine.exchange import Conclusion
     from fedcore.engine.inputs_and_effects import SubmitUpdate
     from fedcore.engine.membership import Worker
     from fedcore.engine.report_kinds import ReportKind
     from fedcore.engine.round import Round
-    from fedcore.engine.state import EndRequest, SharedState
+    from fedcore.engine.state import SharedState
     from fedcore.privacy.client_level.curator import Curator
     from fedcore.protocol.messages import Hello
     from fedcore.protocol.reasons import Outcome
 
 _WORKER_FIELDS = ("seconds", "has_state", "lost_state")
 _METRIC_FIELDS = ("metrics", "failed_metrics", "eval_samples", "metric_samples", "eval_clients")
+_ONLY_REJECTIONS = "only_rejections"
 
 
 class ClientPrivateRounds(PlainRounds):
@@ -43,6 +47,9 @@ class ClientPrivateRounds(PlainRounds):
         self._reveals_metrics = curator.privacy.reveal_metrics
         self._spent = curator.spent
         """Includes a round that is being written."""
+        self._has_rejected = False
+        self._has_counted = False
+        """Whether any simulated client has been rejected so far, and whether any has counted."""
 
     @property
     def epsilon(self) -> float:
@@ -61,6 +68,9 @@ class ClientPrivateRounds(PlainRounds):
 
     def screen(self, worker: Worker, submission: SubmitUpdate) -> SubmitUpdate:
         """Remove the private content of a report, and then check it as usual."""
+        if self.state.round_open and submission.round == self.state.current_round:
+            self._has_rejected |= bool(submission.content.clients_rejected)
+            self._has_counted |= submission.content.samples > 0
         redacted = replace(submission, content=self._redact(submission.content))
         return super().screen(worker, redacted)
 
@@ -128,3 +138,26 @@ class ClientPrivateRounds(PlainRounds):
         if self._curator.earlier.runs:
             fields["job_epsilon"] = self._spent.job
         return fields
+
+    @property
+    def _has_only_rejections(self) -> bool:
+        return self._has_rejected and not self._has_counted
+
+    def check_end(self) -> EndRequest | None:
+        """Fail a simulation whose model is nothing but noise."""
+        if not self._has_only_rejections:
+            return None
+        message = (
+            "every simulated client was rejected, so the model is pure noise; search the workers' "
+            "logs for update_rejected and client_refused"
+        )
+        return EndRequest(EndReason.UPDATES_REJECTED, message)
+
+    def save(self) -> dict[str, Any]:
+        """Save nothing about the clients, unless all have been rejected so far."""
+        return {_ONLY_REJECTIONS: True} if self._has_only_rejections else {}
+
+    def restore(self, saved: Mapping[str, Any]) -> None:
+        """Take a trained model for one in which a client has counted, unless it says otherwise."""
+        self._has_rejected = _ONLY_REJECTIONS in saved
+        self._has_counted = not self._has_rejected and bool(self.state.version)

@@ -155,6 +155,10 @@ ENDS = {
         "for too many samples, correct the count or set workers.maxSamples; non_finite means that "
         "training diverged: start a new job with a lower learning rate or clipped gradients",
     ),
+    "Diverged": Explanation(
+        "training has made the model far worse than it was at the start; its files are kept",
+        "start a new job with a lower learning rate, once you have checked the data of each site",
+    ),
     "CoordinatorFailed": Explanation(
         "the coordinator failed more often than coordinator.maxRestarts allows, or stayed "
         "unavailable",

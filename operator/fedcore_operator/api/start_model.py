@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from fedcore.spec.model_source import is_path, parse_job_model
+from fedcore.spec.model_source import PASSED_OVER, is_path, parse_job_model
 from fedcore.spec.retained_claim import RESTORE_CLAIM, describe_loss
 from fedcore.spec.status import SourceVolume, StartedFrom
 from fedcore_operator.api.conditions import ConditionType, is_true
@@ -92,9 +92,12 @@ def _find_job(wanted: JobModel, job: Job, others: Iterable[StoredJob]) -> Stored
             f"job {wanted.name} has not succeeded (its phase is {phase}); wait until it has, or "
             "name another job"
         )
+    candidates = [other for other in successes if wanted.accepts(other.status.summary)]
+    if not candidates:
+        raise LookupError(f"each job named {wanted.name} {PASSED_OVER}")
     # Times have whole seconds, so further keys decide between jobs that have ended together.
     return max(
-        successes, key=lambda other: (other.status.completion_time, other.created_at, other.name)
+        candidates, key=lambda other: (other.status.completion_time, other.created_at, other.name)
     )
 
 

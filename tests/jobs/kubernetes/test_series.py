@@ -16,8 +16,8 @@ from tests.jobs.kubernetes.test_submit import dry_run, objects
 EXAMPLE = REPOSITORY / "examples/retraining/job.yaml"
 
 
-def ended(name, kind, created, completed):
-    raw = job(VALID, (kind, "True", "Completed", ""), completionTime=ago(completed))
+def ended(name, kind, created, completed, **status):
+    raw = job(VALID, (kind, "True", "Completed", ""), completionTime=ago(completed), **status)
     raw["metadata"] |= {"name": name, "creationTimestamp": ago(created)}
     return snapshot(raw)
 
@@ -49,6 +49,11 @@ def test_the_newest_jobs_the_last_success_and_the_start_model_stay(outcomes, kee
 def test_a_resumed_job_can_be_the_last_success():
     earlier = [ended("a", "Complete", 900, 10), ended("b", "Complete", 800, 700)]
     assert find_surplus(earlier, 0, None) == ["b"]
+
+
+def test_a_job_that_only_evaluates_does_not_replace_the_last_good_model():
+    evaluation = ended("c", "Complete", 700, 600, summary={"rounds": 0})
+    assert find_surplus([*series("++"), evaluation], 0, None) == ["a"]
 
 
 def test_each_submission_gets_another_name_and_its_own_files():

@@ -246,3 +246,21 @@ def test_the_digest_of_a_url_is_that_which_the_first_coordinator_has_read():
 def test_the_status_names_no_job_if_a_restored_run_has_started_from_another_model():
     status = with_copy(decide("job:a", [earlier("a")]).status, BEST)
     assert waiting(status=status).status.started_from == StartedFrom(sha256=BEST)
+
+
+@pytest.mark.parametrize(
+    ("summary", "best"),
+    [
+        pytest.param({"rounds": 0}, "a-1", id="only evaluated"),
+        pytest.param(
+            {"rounds": 3, "degradation": {"metric": "loss", "first": "1"}}, "a-2", id="far worse"
+        ),
+    ],
+)
+def test_a_pattern_picks_only_a_job_that_has_trained_a_sound_model(summary, best):
+    trained = earlier("a-1", 20, summary={"rounds": 3})
+    newer = earlier("a-2", 10, summary=summary)
+    sources = ("job:a-*", "job:a-*/best", "job:a-2")
+    picked = [decide(source, [trained, newer]).status.started_from.job for source in sources]
+    assert picked == ["a-1", best, "a-2"]
+    assert "has not trained" in refusal("job:a-*", [newer])

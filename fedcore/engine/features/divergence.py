@@ -1,0 +1,196 @@
+"""Fail a job whose training has destroyed its model, so that nothing goes on to use that model.
+
+The last evaluation is compared with the first. Overfitting raises a loss too, but leaves the score
+and the training loss intact, so a higher loss alone is not enough.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from pydantic import BaseModel
+
+from fedcore.engine.feature import Feature
+from fedcore.engine.state import EndRequest
+from fedcore.protocol.reasons import EndReason
+from fedcore.spec.main_metric import (
+    GOOD_WITHOUT_TRAINING,
+    MODES,
+    TEST_PREFIX,
+    TRAIN_PREFIX,
+    has_fallen_far,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from fedcore.engine.round import Round
+    from fedcore.engine.state import SharedState
+    from fedcore.protocol.events import VersionEvaluated
+
+_FACTOR = 10
+_WIDE_FACTOR = 100
+"""For weaker evidence: a loss on other samples, a training loss, or one that may be overfitting."""
+_SMALL_LOSS = 1.0
+"""A loss below this grows manyfold by chance, so it counts as this unless the score has fallen."""
+_CHANCE = 0.6
+"""A score above this is better than guessing one of two classes."""
+_CLEAR_GAIN = 0.1
+_KEY = "divergence"
+
+
+class Measurement(BaseModel):
+    """The metrics without noise of one evaluation."""
+
+    version: int
+    samples: int
+    metrics: dict[str, float]
+    failed: list[str] = []
+    """The metrics that were NaN or infinite at every worker."""
+
+
+class LossHistory(BaseModel):
+    """The first and the latest signs of a model's quality. It is saved with each global model."""
+
+    first: Measurement | None = None
+    last: Measurement | None = None
+    first_train_loss: float | None = None
+    last_train_loss: float | None = None
+
+
+class LossGrowth(NamedTuple):
+    """A loss at the start and at the end of a run. ``last`` is infinite if it was not finite."""
+
+    name: str
+    first: float
+    last: float
+
+    def exceeds(self, factor: float, floor: float = 0.0) -> bool:
+        """Return whether it has grown by this factor, from its first value or ``floor``."""
+        # A loss that can be negative, such as a log-density, has no meaningful ratio.
+        has_grown = self.first > 0 and self.last > factor * max(self.first, floor)
+        return has_grown or math.isinf(self.last)
+
+
+class Divergence(Feature):
+    """Ends a job as ``Diverged`` in place of its success."""
+
+    def __init__(self, state: SharedState) -> None:
+        super().__init__(state)
+        self._history = LossHistory()
+
+    def on_evaluated(self, event: VersionEvaluated) -> VersionEvaluated:
+        """Note the evaluation."""
+        # The noise of differential privacy can exceed any limit.
+        exact = event.metrics.keys() - set(event.noisy or ())
+        history = self._history
+        history.last = Measurement(
+            version=event.version,
+            samples=event.samples + (event.test_samples or 0),
+            metrics={name: event.metrics[name] for name in sorted(exact)},
+            failed=list(event.failed_everywhere or ()),
+        )
+        history.first = history.first or history.last
+        return event
+
+    def check_close(self, current: Round) -> None:
+        """Note the training loss of the round."""
+        loss = current.training.training_fields()["train_loss"]
+        if loss is None:
+            return
+        self._history.last_train_loss = loss
+        if self._history.first_train_loss is None:
+            self._history.first_train_loss = loss
+
+    def check_end(self) -> EndRequest | None:
+        """Fail the job if its model has diverged."""
+        settings = self.state.spec.evaluation
+        main_metric = {}
+        if settings.metric is not None:
+            main_metric[settings.metric] = settings.mode or MODES[settings.metric]
+        growth = find_divergence(self._history, main_metric)
+        if growth is None:
+            return None
+        # Sites get this message, and the values may be those of one of them.
+        if self.state.spec.workers.sites:
+            change = "is far higher than at the start"
+        elif math.isinf(growth.last):
+            change = f"went from {growth.first:.4g} to NaN or infinity"
+        else:
+            change = f"went from {growth.first:.4g} to {growth.last:.4g}"
+        return EndRequest(EndReason.DIVERGED, f"training has diverged: {growth.name} {change}")
+
+    def save(self) -> dict[str, Any]:
+        """Save the history."""
+        return {_KEY: self._history.model_dump(mode="json")}
+
+    def restore(self, saved: Mapping[str, Any]) -> None:
+        """Restore the history."""
+        self._history = LossHistory.model_validate(saved.get(_KEY, {}))
+
+
+def find_divergence(history: LossHistory, main_metric: Mapping[str, str]) -> LossGrowth | None:
+    """Return the loss that shows that a model has diverged, if one does.
+
+    ``main_metric`` has the job's ``evaluation.metric`` with its mode, or is empty.
+    """
+    training = None
+    if history.first_train_loss is not None and history.last_train_loss is not None:
+        name = TRAIN_PREFIX + "loss"
+        training = LossGrowth(name, history.first_train_loss, history.last_train_loss)
+
+    # 1. Find the evaluated loss. Without one, only the training loss is left.
+    first = history.first
+    last = history.last
+    if first is None or last is None or first.version == last.version:
+        return _if_exceeding(training, _WIDE_FACTOR, _SMALL_LOSS)
+    modes = {**main_metric, **MODES, **main_metric}  # the main metric comes first
+    compared = [name for name in modes if name in first.metrics and _has_result(last, name)]
+    loss = next((name for name in compared if _is_loss(name)), None)
+    if loss is None:
+        growth = training
+        factor = _WIDE_FACTOR
+    else:
+        growth = LossGrowth(loss, first.metrics[loss], last.metrics.get(loss, math.inf))
+        factor = _FACTOR if first.samples == last.samples else _WIDE_FACTOR
+
+    # 2. Without a score, a training loss that has fallen is the only sign of overfitting.
+    scores = (name for name in compared if modes[name] == "max" and _shows_quality(name))
+    score = next(scores, None)
+    if score is None:
+        may_overfit = training is not None and training.last < training.first
+        return _if_exceeding(growth, _WIDE_FACTOR if may_overfit else factor, _SMALL_LOSS)
+
+    # 3. With one, the score must have collapsed, or have stayed at the level of guessing.
+    before = first.metrics[score]
+    after = last.metrics.get(score)
+    if after is None or has_fallen_far(before, after):
+        return _if_exceeding(growth, factor)
+    if _has_learned_nothing(before, after):
+        return _if_exceeding(growth, factor, _SMALL_LOSS)
+    return None
+
+
+def _if_exceeding(
+    growth: LossGrowth | None, factor: float, floor: float = 0.0
+) -> LossGrowth | None:
+    return growth if growth is not None and growth.exceeds(factor, floor) else None
+
+
+def _has_result(measurement: Measurement, name: str) -> bool:
+    return name in measurement.metrics or name in measurement.failed
+
+
+def _is_loss(name: str) -> bool:
+    return name.endswith(("loss", "rmse"))
+
+
+def _shows_quality(name: str) -> bool:
+    return name.removeprefix(TEST_PREFIX) not in GOOD_WITHOUT_TRAINING
+
+
+def _has_learned_nothing(before: float, after: float) -> bool:
+    """Return whether a score, from 0 to 1 or in percent, is low and has hardly risen."""
+    scale = 100 if max(before, after) > 1 else 1
+    return after / scale < min(_CHANCE, before / scale + _CLEAR_GAIN)
