@@ -174,6 +174,12 @@ def workers_with_state(engine: Engine) -> int:
     return 0 if feature is None else feature.summary().get("workers_with_state", 0)
 
 
+def workers_needing_disk(engine: Engine) -> list[int] | None:
+    """Return the workers that could not go on without their disks; None in a simulation."""
+    feature = engine.feature(ClientStates)
+    return None if feature is None else feature.workers_needing_disk
+
+
 def model_selection(engine: Engine) -> SelectionState:
     """Return the best and the latest evaluation of a job."""
     feature = engine.feature(ModelSelection)

@@ -4,22 +4,29 @@ It is reloaded when it changes, and each change becomes an input of the engine.
 
 The file holds either a plain FederatedJob, or a job together with instructions from a supervisor
 such as the operator: ``{name, namespace, uid, generation, spec, gone: "3,5", gone_cause: {reason,
-message}, end: {reason, message}, continuations, code, start_model}``.
+message}, end: {reason, message}, first_attempts: {"3": 2}, continuations, code, start_model}``.
 """
 
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Annotated, Any
 
-from pydantic import BeforeValidator, FailFast, InstanceOf, TypeAdapter, ValidationError
+from pydantic import BeforeValidator, FailFast, Field, InstanceOf, TypeAdapter, ValidationError
 
 from fedcore._util.files.fingerprint import fingerprint
 from fedcore._util.installation import ExtensionError, load_extension
 from fedcore._util.json_size import has_more_values
 from fedcore._util.process.log import log_event
-from fedcore.engine.inputs_and_effects import ChangeSpec, EndJob, GiveUpWorker, Input, ReviveWorker
+from fedcore.engine.inputs_and_effects import (
+    ChangeSpec,
+    EndJob,
+    GiveUpWorker,
+    Input,
+    RefuseEarlierAttempts,
+    ReviveWorker,
+)
 from fedcore.protocol.messages import MAX_WORKERS
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.start_model import ModelLocation  # noqa: TC001 - pydantic reads the annotations
@@ -62,6 +69,10 @@ class JobInput:
     gone_cause: SupervisorCause | None = None
     """Why the most recent of those workers will not be restarted."""
     end: SupervisorCause | None = None
+    first_attempts: Annotated[dict[int, int], Field(max_length=MAX_WORKERS)] = field(
+        default_factory=dict
+    )
+    """By index, the attempt before which a worker must be refused, because it gets a new disk."""
     continuations: int = 0
     """How many times the supervisor has asked to continue the run after it ended. It is read only
     at startup."""
@@ -178,8 +189,8 @@ def _parse_input(data: dict[str, Any], path: Path) -> JobInput:
     except ValidationError as error:
         problems = []
         for detail in error.errors():
-            field = ".".join(str(step) for step in detail["loc"])
-            problems.append(Problem(path.name, None, field, detail["msg"]))
+            location = ".".join(str(step) for step in detail["loc"])
+            problems.append(Problem(path.name, None, location, detail["msg"]))
         raise InvalidJobError(problems) from None
 
 
@@ -191,6 +202,8 @@ def changes(before: JobInput, after: JobInput) -> list[Input]:
     # The end comes before workers are given up, because its reason is more informative.
     if after.end is not None and after.end != before.end:
         inputs.append(EndJob(after.end.reason, after.end.message))
+    for index, attempt in sorted(after.first_attempts.items() - before.first_attempts.items()):
+        inputs.append(RefuseEarlierAttempts(index, attempt))
     inputs += [ReviveWorker(index) for index in sorted(before.gone - after.gone)]
     for index in sorted(after.gone - before.gone):
         default = SupervisorCause(

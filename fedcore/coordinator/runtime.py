@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from fedcore._util.process.log import log_failure
 from fedcore.aggregation.tensors.errors import InvalidResultError
 from fedcore.coordinator.aggregator import Aggregator, CheckpointResult
-from fedcore.coordinator.assembly import model_selection, workers_with_state
+from fedcore.coordinator.assembly import model_selection, workers_needing_disk, workers_with_state
 from fedcore.coordinator.compression_watch import CompressionWatch
 from fedcore.coordinator.errors import StrategyFailedError
 from fedcore.coordinator.idle_watch import IdleWatch
@@ -655,6 +655,8 @@ class Runtime:
             loss_grace_seconds=round(engine.state.loss_grace_seconds),
             late=self.late,
             workers_with_state=workers_with_state(engine),
+            workers_needing_disk=workers_needing_disk(engine),
+            first_attempts=engine.members.first_attempts,
             metrics=engine.metrics,
             metrics_version=engine.state.metrics_version,
             main_metric=selection.metric,

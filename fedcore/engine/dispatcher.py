@@ -19,6 +19,7 @@ from fedcore.engine.startup import Startup
 from fedcore.engine.state import FINAL_STAGES, EndRequest, GlobalModel, Stage, rounded
 from fedcore.engine.submissions import Submissions
 from fedcore.engine.training import TrainingRounds
+from fedcore.protocol.causes import Departure
 from fedcore.protocol.events import CheckpointWritten, RunFinished, TaskSuperseded
 from fedcore.protocol.messages import HeartbeatReply, Order, OrderKind
 from fedcore.protocol.reasons import EXIT_CODE, SUCCESSES, Phase
@@ -123,6 +124,8 @@ class Dispatcher:
                 state.given_up[event.index] = event
             case msg.ReviveWorker():
                 state.given_up.pop(event.index, None)
+            case msg.RefuseEarlierAttempts():
+                self._refuse_earlier_attempts(event, now)
             case msg.Tick():
                 pass
             case _:
@@ -450,6 +453,14 @@ class Dispatcher:
         worker = self.sessions.hear_from(rejected.session, now)
         if worker is not None:
             self._submissions.reject_upload(worker, rejected, now)
+
+    def _refuse_earlier_attempts(self, event: msg.RefuseEarlierAttempts, now: float) -> None:
+        members = self._state.members
+        earlier = members.first_attempts.get(event.index, 0)
+        members.first_attempts[event.index] = max(earlier, event.first_attempt)
+        worker = members.at(event.index)
+        if worker is not None and worker.attempt < event.first_attempt:
+            self.sessions.remove(worker, Departure("its pod has been replaced"), now)
 
     def _submit(self, submission: msg.SubmitUpdate, now: float) -> None:
         worker = self.sessions.hear_from(submission.session, now, submission.ticket)

@@ -254,6 +254,14 @@ class ReviveWorker:
 
 
 @dataclass(frozen=True, slots=True)
+class RefuseEarlierAttempts:
+    """The supervisor gives a worker a new disk, so no process with the old one may take part."""
+
+    index: int
+    first_attempt: int
+
+
+@dataclass(frozen=True, slots=True)
 class EndJob:
     """The supervisor ends the job."""
 
@@ -282,6 +290,7 @@ DispatcherInput: TypeAlias = (
     | CommitFailed
     | GiveUpWorker
     | ReviveWorker
+    | RefuseEarlierAttempts
     | Tick
 )
 """Inputs that the engine passes on to its dispatcher."""

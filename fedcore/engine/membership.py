@@ -106,6 +106,8 @@ class Members:
     displaced: dict[int, dict[str, int]] = field(default_factory=dict)
     """For each index, the names of replaced workers with their highest attempt. These attempts stay
     refused."""
+    first_attempts: dict[int, int] = field(default_factory=dict)
+    """By index, the attempt before which the supervisor wants a worker to be refused."""
     evaluators: int = 0
     """Number of workers that only evaluate. They have the highest indexes."""
     live_count: int = 0
@@ -378,6 +380,8 @@ class Members:
     def _check_attempt(self, hello: Hello, index: int) -> Fault | None:
         """Refuse a worker that has been replaced, or whose attempt is already running."""
         holder = self._by_index.get(index)
+        if hello.attempt < self.first_attempts.get(index, 0):
+            return Fault(FaultCode.REPLACED, f"worker {index} has been started on another node")
 
         # A worker that asks for no particular index may take over the index of a lost worker with
         # another name, whatever their attempt numbers.

@@ -118,6 +118,11 @@ class Progress(BaseModel):
     """Late updates since the coordinator started."""
     workers_with_state: int = 0
     """Workers that have saved a client state."""
+    workers_needing_disk: list[int] | None = Field(None, max_length=1000)
+    """Indexes of the workers that could not go on without their state directories. None if that is
+    unknown."""
+    first_attempts: dict[int, int] = Field({}, max_length=1000)
+    """By index, the attempt before which a worker is refused at its supervisor's request."""
     metrics: dict[str, float]
     metrics_version: int | None
     """Version of the global model that ``metrics`` refer to."""

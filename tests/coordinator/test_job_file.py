@@ -5,7 +5,13 @@ import json
 import pytest
 
 from fedcore.coordinator.job_file import JobInput, SupervisorCause, changes, read_job_input
-from fedcore.engine.inputs_and_effects import ChangeSpec, EndJob, GiveUpWorker, ReviveWorker
+from fedcore.engine.inputs_and_effects import (
+    ChangeSpec,
+    EndJob,
+    GiveUpWorker,
+    RefuseEarlierAttempts,
+    ReviveWorker,
+)
 from fedcore.protocol.reasons import EndReason
 from fedcore.spec.loading import InvalidJobError
 
@@ -131,6 +137,12 @@ def test_file_that_is_no_text_is_invalid(tmp_path, name):
 
 
 # -- changes ---------------------------------------------------------------------------------------
+
+
+def test_only_newly_refused_attempts_reach_the_engine(job_input):
+    before = job_input(first_attempts={"0": 2, "1": 2})
+    after = job_input(first_attempts={"0": 2, "1": 3})
+    assert changes(before, after) == [RefuseEarlierAttempts(1, 3)]
 
 
 def test_equal_inputs_change_nothing(job_input):
