@@ -24,6 +24,6 @@ spec:
   quorum: {percent: 100}       # a late update would waste its privacy budget
   workers:
     replicas: 5
-    stateClaimTemplate:        # on a cluster: keeps each worker's ledger when its pod is replaced
+    stateClaimTemplate:        # on a cluster: a small volume is enough for each worker's ledger
       spec:
         resources: {requests: {storage: 1Gi}}

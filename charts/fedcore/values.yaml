@@ -60,7 +60,10 @@ profiles:
       size: 5Gi                    # with a bucket, the coordinator requests this much of its node's disk instead
       storageClass: ""             # empty: the cluster's default
       whenDeleted: Retain          # Delete: the claim and the model on it are deleted with their job
-    stateVolume: {size: "", storageClass: ""}   # a volume for each worker's state. Without a size, only jobs that ask for one get it
+    stateVolume:                   # a volume for each training worker, so that a new pod goes on where the last one stopped
+      enabled: true                # false: only jobs that ask for it get one
+      size: ""                     # empty: scratchSize, and none in a cluster that has no StorageClass for it
+      storageClass: ""             # empty: that of the coordinator's volume
     ttlSecondsAfterFinished: null  # time after its end at which a job is deleted, unless it sets its own. null: it is kept
     scratchSize: 20Gi              # size limit of emptyDir volumes, such as /tmp, unless a job asks for more ephemeral-storage; a pod that writes more is evicted
     coordinator:

@@ -77,10 +77,13 @@ def validate(
 
 
 def _warn_of_lost_state(job: FederatedJob) -> None:
-    """Say what only a cluster would refuse, if the job has settings for a cluster."""
-    workers = job.spec.workers
-    settings = (job.spec.profile, workers.image, workers.resources, workers.template, workers.data)
-    if any(settings) or job.spec.coordinator.checkpoint.ephemeral:
+    """Say what only a cluster would refuse, if the job's workers get no volumes there."""
+    spec = job.spec
+    workers = spec.workers
+    settings = (spec.profile, workers.image, workers.resources, workers.template, workers.data)
+    simulates_on_cluster = spec.simulation is not None and any(settings)
+    declines_volumes = workers.state_volume is False or spec.coordinator.checkpoint.ephemeral
+    if simulates_on_cluster or declines_volumes:
         for problem in find_lost_state(job.spec):
             print(f"warning: a cluster refuses this job: {problem}", file=sys.stderr)
 

@@ -1,6 +1,7 @@
-"""The ends of the logs of workers that have failed on a cluster, in the run directory.
+"""The ends of the logs of workers that have failed on a cluster, which outlive their pods.
 
-They outlive the pods. A log may quote the data, so only ``logs`` and ``why`` read these files.
+A worker has its whole log in a folder on its own volume, and the run directory has the frames.
+A log may quote the data, so only ``logs`` and ``why`` read these files.
 """
 
 from __future__ import annotations

@@ -48,6 +48,7 @@ _IMMUTABLE = (
         for name in CheckpointSpec.model_fields
         if name != "keep"
     ),
+    "spec.workers.stateVolume",
     "spec.workers.stateClaimTemplate",
     "spec.workers.stateClaimName",
     "spec.security",

@@ -54,6 +54,7 @@ WORKER_ENV = (
     "FEDCORE_STATE_DIR",
     "FEDCORE_TERMINATION_DETAIL",
     "FEDCORE_SEND_LOG",
+    "FEDCORE_LOG_DIR",
 )
 """Environment variables that the operator sets on workers."""
 RUNTIME_DIR = "/srv/fedcore-runtime"
@@ -153,8 +154,8 @@ def find_lost_state(spec: Spec) -> list[PodProblem]:
     """Return the state that a job needs and a new pod would lack. Other machines keep it anyway."""
     workers = spec.workers
     has_state_claim = workers.state_claim_template is not None or workers.state_claim_name
-    workers_forget = workers.own_slots and not has_state_claim
-    remedy = "set workers.stateClaimTemplate or stateClaimName, or use a profile with a stateVolume"
+    workers_forget = workers.own_slots and not (has_state_claim or workers.state_volume)
+    remedy = "give the workers volumes with workers.stateVolume: true, or with a claim of your own"
     problems = []
 
     # A privacy ledger must outlive the pod that writes it.

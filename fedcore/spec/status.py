@@ -101,9 +101,12 @@ class ProfileDefaults(StatusModel):
     """
 
     state_volume_size: Word = ""
-    """Size of each worker's state volume. If empty, workers have one only if the job asks."""
+    """Size of each worker's state volume. If empty, the workers have none by default."""
     state_storage_class: Annotated[str, Field(max_length=253)] = ""
     """StorageClass of these volumes. If empty, the cluster's default."""
+    state_volume_optional: bool | None = None
+    """Whether neither the job nor its profile has asked for these volumes. If so, workers that only
+    evaluate have none, unless the job has ``privacy``."""
     ttl_seconds_after_finished: Count | None = None
     """Time after its end at which the job is deleted, unless its spec has one."""
 
@@ -325,6 +328,15 @@ class WorkerIndex(StatusModel):
     """Whether it was given up because its error would only repeat."""
     last_exit: LastExit | None = None
     """How the previous attempt ended. It is kept for only ten workers."""
+
+
+class MovedWorker(StatusModel):
+    """A worker that has got a new state claim, because no node could mount its earlier one."""
+
+    index: Annotated[int, Field(ge=0, le=999)]
+    """Index of the worker."""
+    attempt: Attempt
+    """First attempt with the new claim, whose name ends with this number."""
 
 
 class QuorumStatus(StatusModel):
@@ -680,6 +692,8 @@ class Status(StatusModel):
     """Defaults that the job's profile had when the job started. Unset if it had none."""
     reader: Annotated[str, Field(max_length=2**20)] | None = None
     """Labels, placement and resources of the pod with which a client reads the claim, as JSON."""
+    log_reader: Annotated[str, Field(max_length=2**20)] | None = None
+    """The same for the logs on a worker's state volume. Unset if the workers have no volumes."""
     started_from: StartedFrom | None = None
     """The model that the job starts from, if ``task.initialWeights`` names a URL or an earlier job.
     It is chosen once, when the job starts."""
@@ -703,6 +717,8 @@ class Status(StatusModel):
     """Totals over all workers."""
     worker_indexes: tuple[WorkerIndex, ...] = Field((), max_length=1000)
     """Workers that have ended at least once, by index. Values that are 0 or false are left out."""
+    moved_workers: tuple[MovedWorker, ...] = Field((), max_length=1000)
+    """Workers that have got a new state claim, because no node could mount their earlier one."""
     node_failures: tuple[NodeFailures, ...] = Field((), max_length=MAX_NODES)
     """The last 16 nodes on which pods have failed, the latest last. New pods avoid them."""
     ended_attempts: tuple[EndedAttempt, ...] = Field((), max_length=MAX_ENDED_ATTEMPTS)

@@ -19,7 +19,7 @@ from tests.support.waiting import eventually
 
 POLICIES_HEALTH_PORT = 20244
 
-VOLUMES = 25
+VOLUMES = 75
 """Local volumes that each node offers. Each is used once, so one node must have enough for all
 claims of a session."""
 
@@ -133,7 +133,7 @@ def volumes(machine: Machine) -> list[dict[str, object]]:
         folder = machine.home / f"volume-{index}"
         folder.mkdir()
         spec = {
-            "capacity": {"storage": "5Gi"},
+            "capacity": {"storage": "50Gi"},
             "accessModes": ["ReadWriteOnce"],
             "storageClassName": "local",
             "persistentVolumeReclaimPolicy": "Retain",

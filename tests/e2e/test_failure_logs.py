@@ -1,11 +1,13 @@
-"""A task's error can be read after its pods are gone, but only with ``logs`` and ``why``.
+"""A task's error can be read after its pods are gone, but only from the workers' own volumes.
 
 All jobs are submitted at once, and fail beside each other.
 """
 
 import json
+import re
 from urllib.parse import urlsplit
 
+import boto3
 import pytest
 import yaml
 
@@ -13,6 +15,7 @@ from support.seaweedfs import BUCKET
 from support.waiting import eventually
 from tests.e2e.fedjob import Fedjob
 from tests.e2e.jobs import Job
+from tests.e2e.pods import Pod, run
 from tests.e2e.test_profiles import object_store
 
 pytestmark = pytest.mark.e2e
@@ -20,6 +23,7 @@ pytestmark = pytest.mark.e2e
 MARKER = "marker of row 7"
 # In two parts, because the project's code is no secret, and a traceback quotes it.
 RAISE = 'raise RuntimeError("\\x1b[31m marker of " + "row 7")'
+WAIT = '__import__("threading").Event().wait()'
 TASK = """\
 import numpy as np
 from fedcore.tasks import Trained
@@ -42,15 +46,13 @@ fedcore.sync(model, samples=10)
 AT_IMPORT = {"task.py": TASK.format(at_import=RAISE, in_round="")}
 IN_ROUND = {"task.py": TASK.format(at_import="", in_round=RAISE)}
 ONCE = {"replicas": 1, "maxRestartsPerWorker": 0}
-CLAIM = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "100Mi"}}}
-WITH_STATE = ONCE | {"stateClaimTemplate": {"spec": CLAIM}}
 MASKED = {
     "security": {"secureAggregation": {"mode": "required"}},
-    "workers": WITH_STATE | {"replicas": 3},
+    "workers": ONCE | {"replicas": 3},
 }
-PRIVATE = {"privacy": {"epsilon": 8}, "workers": WITH_STATE}
+PRIVATE = {"privacy": {"epsilon": 8}}
 KEPT = ["import-volume", "round-volume", "import-bucket", "round-bucket", "script"]
-WITHHELD = ["masked", "private"]
+PROTECTED = ["masked", "private"]
 
 
 @pytest.fixture(scope="module")
@@ -81,8 +83,6 @@ def fedjob(cluster, operator, store, tmp_path_factory):
             submit(fedjob, name, files, spec)
         for name in projects:
             Job(cluster, namespace, name).wait_end()
-        for name in WITHHELD:
-            assert MARKER in fedjob("logs", name), "the pod has it"
         workers = ("pods", f"--namespace={namespace}", "--selector=fedcore.dev/role=worker")
         cluster.kubectl("delete", *workers)
         yield fedjob
@@ -127,11 +127,10 @@ def submit(fedjob, name, files, spec):
     fedjob("submit", str(project), "--detach")
 
 
-@pytest.mark.parametrize("name", KEPT)
+@pytest.mark.parametrize("name", [*KEPT, *PROTECTED])
 def test_logs_and_why_have_the_error(fedjob, name):
     logs = fedjob("logs", name, "--role=worker")
-    assert f"[{name}-worker-0-1] error: " in logs
-    assert "Traceback" in logs or name.startswith("import")
+    assert re.search(rf"\[{name}-worker-\d-1\] error: ", logs)
     for text in (logs, fedjob("why", name)):
         assert f"\\x1b[31m {MARKER}" in text
         assert "\x1b" not in text
@@ -153,9 +152,38 @@ def test_nor_do_statuses_events_or_the_coordinators_log(fedjob):
     assert MARKER not in fedjob("logs", "round-volume", "--role=coordinator")
 
 
-@pytest.mark.parametrize("name", WITHHELD)
-def test_with_masks_or_privacy_it_goes_with_the_pod(fedjob, name):
-    assert MARKER not in fedjob("logs", name) + fedjob("why", name)
+@pytest.mark.parametrize("name", ["import-volume", "round-volume", "script"])
+def test_nor_does_the_coordinators_volume(fedjob, name, numpy_worker_image):
+    claim = Job(fedjob.cluster, fedjob.namespace, name).status().checkpoint_claim
+    script = (
+        "import pathlib\nfor file in pathlib.Path('/claim').rglob('*'):\n"
+        "    if file.is_file(): print(file.read_bytes())"
+    )
+    reader = Pod(f"{name}-all", numpy_worker_image, ["python", "-c", script], claim=claim)
+    contents = run(fedjob.cluster, fedjob.namespace, reader).log
+    assert "\\nRuntimeError\\n" in contents
+    assert MARKER not in contents
+
+
+@pytest.mark.parametrize("name", ["import", "round"])
+def test_nor_does_its_bucket(fedjob, store, name):
+    client = boto3.client("s3")
+    listing = client.list_objects_v2(Bucket=BUCKET, Prefix=f"{fedjob.namespace}/{name}/")
+    objects = [client.get_object(Bucket=BUCKET, Key=one["Key"]) for one in listing["Contents"]]
+    contents = b"".join(one["Body"].read() for one in objects)
+    assert b"\nRuntimeError\n" in contents
+    assert MARKER.encode() not in contents
+
+
+def test_the_next_pod_of_a_worker_serves_the_log_of_the_last(fedjob):
+    once = f'if __import__("os").environ["FEDCORE_ATTEMPT"] == "1": {RAISE}'
+    files = {"task.py": TASK.format(at_import="", in_round=f"{once}\n        {WAIT}")}
+    submit(fedjob, "again", files, {"workers": {"replicas": 1}})
+    job = Job(fedjob.cluster, fedjob.namespace, "again")
+    job.wait("a second pod", lambda status: status.workers.restarts and status.workers.ready)
+    job.kubectl("delete", "pod", "again-worker-0-1")
+    assert MARKER in fedjob("logs", "again", "--role=worker")
+    job.kubectl("delete", "fj", "again")
 
 
 def test_the_status_keeps_why_the_requirements_are_not_met(fedjob):
@@ -166,8 +194,10 @@ def test_the_status_keeps_why_the_requirements_are_not_met(fedjob):
     assert "cannot install the requirements" in fedjob("why", "unmet")
 
 
-def test_the_claim_of_a_deleted_job_still_has_the_log(fedjob):
+def test_the_claim_of_a_deleted_job_has_only_the_frames(fedjob):
     job = Job(fedjob.cluster, fedjob.namespace, "import-volume")
     job.kubectl("delete", "fj", job.name)
     eventually(lambda: not job.pods(), "the deletion of its pods")
-    assert MARKER in fedjob("logs", job.name)
+    logs = fedjob("logs", job.name)
+    assert "RuntimeError" in logs
+    assert MARKER not in logs

@@ -232,7 +232,6 @@ def test_a_job_follows_a_deactivation_a_new_size_and_a_stop(kueue, namespace):
     create_queue(kueue, namespace)
     job = submit(kueue, namespace, "job", {"rounds": 10_000, "workers": {"replicas": 1}})
     name = job.wait_round(2).workload.name
-    job.wait_event("ClientStateAtRisk")
     job.kubectl("wait", "--for=condition=PodsReady", f"workload/{name}")
 
     job.kubectl("patch", "workload", name, "--type=merge", '--patch={"spec": {"active": false}}')

@@ -156,6 +156,12 @@ SHARDS = [
         f"{_KUBERNETES} examples/retraining/",
     ),
     Group("cluster-deletions", "long-e2e", "e2e/test_deletions.py", f"{_KUBERNETES} examples/eks/"),
+    Group(
+        "cluster-volumes",
+        "long-e2e",
+        "e2e/test_state_volumes.py",
+        f"{_KUBERNETES} fedcore/engine/features/client_states.py",
+    ),
     Group("cluster-kueue", "long-e2e", "e2e/test_kueue.py", _KUBERNETES),
     Group("cluster-spot", "long-e2e", "e2e/test_spot_nodes.py", f"{_KUBERNETES} fedcore/worker/"),
     Group("cluster-contract", "e2e long-e2e", "e2e/test_contract.py", _KUBERNETES),

@@ -141,6 +141,7 @@ NOT_DRAWN = {
             "workers.env",
             "workers.template",
             "workers.data",
+            "workers.stateVolume",
             "workers.stateClaimTemplate",
             "workers.stateClaimName",
         ],

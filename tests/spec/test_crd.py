@@ -189,7 +189,7 @@ def test_every_rule_of_a_model_is_in_the_crd():
         for rule in SCHEMA["x-kubernetes-validations"]
         if "oldSelf.?status.startTime" in rule["rule"]
     ]
-    assert len(guarded) == 40
+    assert len(guarded) == 41
     for rule in guarded:
         for path in re.findall(r"\bself\.([\w.]+)", rule["rule"].replace(".?", ".")):
             assert f"job.{path}" in dict(FIELDS)

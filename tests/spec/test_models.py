@@ -113,6 +113,7 @@ def test_every_default_is_the_documented_one():
             "env": None,
             "template": None,
             "data": [],
+            "stateVolume": None,
             "stateClaimTemplate": None,
             "stateClaimName": None,
             "sites": [],
@@ -325,6 +326,13 @@ def test_rejects_invalid_entrypoints(entrypoint):
             "stateClaimName",
             "set stateClaimName or stateClaimTemplate, not both",
             id="two places for the state of a worker",
+        ),
+        pytest.param(
+            {"workers.stateVolume": False, "workers.stateClaimTemplate": {}},
+            "spec.workers",
+            "stateVolume",
+            "with stateVolume: false, set neither stateClaimName nor stateClaimTemplate",
+            id="a claim for a volume that is declined",
         ),
         pytest.param(
             {"aggregation.parameters": {"learningRate": "1"}},

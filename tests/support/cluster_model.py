@@ -20,7 +20,7 @@ from fedcore.spec.times import format_time
 from fedcore_operator.api import names
 from fedcore_operator.api.conditions import is_finished, is_queued, is_true
 from fedcore_operator.api.job import Job, last_accepted, parse_job, with_sites
-from fedcore_operator.api.profiles import with_profile
+from fedcore_operator.api.profile_defaults import with_profile
 from fedcore_operator.controller import actions
 from fedcore_operator.controller.admission import needs_dry_run
 from fedcore_operator.controller.api_responses import ApiStatus, dry_run_result

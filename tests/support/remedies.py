@@ -83,9 +83,6 @@ REMEDIES = {
         f"{_COORDINATOR}.resources.limits.ephemeral-storage=2Gi",
         before="workers.resources.limits.ephemeral-storage=1Gi",
     ),
-    "start a new job with workers.stateClaimTemplate": NewJob(
-        "workers.stateClaimTemplate.spec.resources.requests.storage=1Gi"
-    ),
     "do not set coordinator.checkpoint.ephemeral": NewJob("coordinator.checkpoint.ephemeral=false"),
     "choose another prefix for a new job": NewJob("coordinator.checkpoint.url=s3://bucket/other"),
     "restore the claim from its volume": Scenario(
@@ -227,6 +224,7 @@ NO_CHANGE_OF_THE_JOB = (
     "free resources on the nodes",
     "have that node cordoned",
     "bring the node back",
+    "add a node in the volume's zone",
     "delete that Node object",
     "delete its Node object",
     "delete that object",

@@ -149,7 +149,7 @@ def logs(
 
     Each line starts with the name of its process or pod. A cluster keeps the logs of the current
     attempt and the one before it. If the pod of a failed worker is gone, the end of its log is read
-    from the job's volume or bucket, unless the job has masks or privacy.
+    from that worker's volume.
     """
     from fedcore.jobs.interface import LogSelection
 

@@ -2,7 +2,7 @@
 
 They come from the coordinator's pod while it runs, afterwards from a temporary pod that mounts the
 checkpoint volume read-only. The pod sends a tar stream written by Python, so that the image needs
-neither tar nor a shell.
+neither tar nor a shell. The logs on a worker's volume are fetched in the same way.
 """
 
 from __future__ import annotations
@@ -15,13 +15,15 @@ import subprocess
 import tarfile
 import tempfile
 import threading
+import time
 from contextlib import contextmanager, suppress
 from typing import IO, TYPE_CHECKING, Any
 
 from fedcore.jobs.errors import UNREACHABLE, JobError
 from fedcore.jobs.kubernetes.errors import ApiError
-from fedcore.protocol.run_files import VERSIONS
+from fedcore.protocol.run_files import FAILURE_LOGS, VERSIONS
 from fedcore.spec import API_VERSION, KIND
+from fedcore.spec.state_claims import LOGS_SUFFIX
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -39,12 +41,13 @@ _READER_SECONDS = 1200
 """The pod exits after this long, in case the command that started it was killed."""
 _FETCH_SECONDS = 900
 _READY_SECONDS = 180
+_POLL_SECONDS = 0.5
 _PLAIN_NAME = re.compile(r"\w[\w.-]*", re.ASCII)
 # The program that runs in the pod. It follows links, because the best model may be a hard link to
 # the last one, and it takes the size from the open file, because the file may be replaced.
 _SEND = """\
 import glob, os, sys, tarfile
-root = os.environ["FEDCORE_RUN_DIR"] + "/"
+root = (os.environ.get("FEDCORE_LOG_DIR") or os.environ["FEDCORE_RUN_DIR"]) + "/"
 names = sys.argv[1:]
 for folder in sys.argv[1:]:
     if os.path.isdir(root + folder):
@@ -63,13 +66,34 @@ with tarfile.open(fileobj=sys.stdout.buffer, mode="w|gz", dereference=True) as t
 
 def run_dir_of(snapshot: Snapshot) -> str:
     """Return the path of the run directory in the coordinator's pods."""
-    return f"{_STATE}/{snapshot.name}-{snapshot.uid[:8]}"
+    return f"{_STATE}/{_run_name(snapshot)}"
 
 
 def reader_manifest(snapshot: Snapshot, name: str) -> dict[str, Any]:
     """Return the manifest of a pod with this name that mounts the run directory read-only."""
     assert snapshot.status.reader is not None
-    inherited = json.loads(snapshot.status.reader)
+    mount = {"mountPath": _STATE}
+    return _manifest(snapshot, name, snapshot.status.reader, snapshot.claim, mount)
+
+
+def log_reader_manifest(snapshot: Snapshot, name: str, claim: str) -> dict[str, Any]:
+    """Return the manifest of a pod that has the logs on a worker's claim as its run directory.
+
+    It mounts nothing else, because the worker's keys and unmasked updates lie beside them.
+    """
+    assert snapshot.status.log_reader is not None
+    mount = {"mountPath": run_dir_of(snapshot), "subPath": _run_name(snapshot) + LOGS_SUFFIX}
+    return _manifest(snapshot, name, snapshot.status.log_reader, claim, mount)
+
+
+def _run_name(snapshot: Snapshot) -> str:
+    return f"{snapshot.name}-{snapshot.uid[:8]}"
+
+
+def _manifest(
+    snapshot: Snapshot, name: str, settings: str, claim: str, mount: dict[str, str]
+) -> dict[str, Any]:
+    inherited = json.loads(settings)
     security = {
         "allowPrivilegeEscalation": False,
         "capabilities": {"drop": ["ALL"]},
@@ -81,10 +105,10 @@ def reader_manifest(snapshot: Snapshot, name: str) -> dict[str, Any]:
         "command": ["python", "-c", f"import time; time.sleep({_READER_SECONDS})"],
         "env": [{"name": "FEDCORE_RUN_DIR", "value": run_dir_of(snapshot)}],
         "securityContext": security,
-        "volumeMounts": [{"name": "run", "mountPath": _STATE, "readOnly": True}],
+        "volumeMounts": [{"name": "run", **mount, "readOnly": True}],
     }
     # Unless the claim is read-only too, the kubelet gives all its files to `fsGroup`.
-    claim = {"claimName": snapshot.claim, "readOnly": True}
+    source = {"claimName": claim, "readOnly": True}
     spec = {
         **inherited["pod"],
         "restartPolicy": "Never",
@@ -93,7 +117,7 @@ def reader_manifest(snapshot: Snapshot, name: str) -> dict[str, Any]:
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
         "containers": [container],
-        "volumes": [{"name": "run", "persistentVolumeClaim": claim}],
+        "volumes": [{"name": "run", "persistentVolumeClaim": source}],
     }
     labels = inherited["labels"] | {"app.kubernetes.io/name": "fedcore-report"}
     metadata = {"name": name, "namespace": snapshot.namespace, "labels": labels}
@@ -115,15 +139,57 @@ def reader_pod(source: JobSource, snapshot: Snapshot) -> Iterator[str]:
     """
     if snapshot.status.reader is None:
         raise JobError(f"job {snapshot.name} has never started")
-    kubectl = source.kubectl
-    name = f"{snapshot.name}-report-{secrets.token_hex(3)}"
-    manifest = reader_manifest(snapshot, name)
-    kubectl.run("create", "--filename=-", stdin=json.dumps(manifest))
-    try:
+    with _created(source, reader_manifest(snapshot, _reader_name(snapshot))) as name:
         _wait_until_ready(source, name, snapshot.claim)
         yield name
+
+
+def fetch_with_log_reader(source: JobSource, snapshot: Snapshot, claim: str, folder: Path) -> None:
+    """Copy the logs on a worker's claim to a folder, if it has any.
+
+    Raises
+    ------
+    JobError
+        The pod is refused or does not start, or the copy failed.
+    """
+    with _created(source, log_reader_manifest(snapshot, _reader_name(snapshot), claim)) as name:
+        if _finds_logs(source, name, claim):
+            fetch(source.kubectl, name, READER_CONTAINER, [FAILURE_LOGS], folder)
+
+
+def _reader_name(snapshot: Snapshot) -> str:
+    return f"{snapshot.name}-report-{secrets.token_hex(3)}"
+
+
+@contextmanager
+def _created(source: JobSource, manifest: dict[str, Any]) -> Iterator[str]:
+    """Let a pod exist until the end of the block, and return its name."""
+    name = manifest["metadata"]["name"]
+    source.kubectl.run("create", "--filename=-", stdin=json.dumps(manifest))
+    try:
+        yield name
     finally:
-        kubectl.run("delete", f"pod/{name}", "--wait=false", "--ignore-not-found")
+        source.kubectl.run("delete", f"pod/{name}", "--wait=false", "--ignore-not-found")
+
+
+def _finds_logs(source: JobSource, pod: str, claim: str) -> bool:
+    """Wait until a log reader runs. Return False if its volume has no folder of logs."""
+    deadline = time.monotonic() + _READY_SECONDS
+    while time.monotonic() < deadline:
+        match source.kubectl.http.get(f"{source.core_path}/pods/{pod}").get("status"):
+            case {"containerStatuses": [{"state": {"running": _}}]}:
+                return True
+            # No worker has run on the volume, and the kubelet cannot create a read-only folder.
+            case {"containerStatuses": [{"state": {"waiting": {"reason": reason}}}]} if (
+                reason == "CreateContainerConfigError"
+            ):
+                return False
+            case {"conditions": [{"reason": "Unschedulable", "message": message}]}:
+                cause = message
+            case _:
+                cause = "the time is up"
+        time.sleep(_POLL_SECONDS)
+    raise JobError(f"pod {pod}, which reads claim {claim}, does not start: {cause}", UNREACHABLE)
 
 
 def _wait_until_ready(source: JobSource, pod: str, claim: str) -> None:
@@ -149,7 +215,7 @@ def fetch(kubectl: Kubectl, pod: str, container: str, names: Sequence[str], fold
         The copy failed.
     """
     command = kubectl.command(
-        "exec", pod, f"--container={container}", "--", "python", "-c", _SEND, *names
+        "exec", pod, f"--container={container}", "--", "python3", "-c", _SEND, *names
     )
     failure = ""
     with tempfile.TemporaryFile() as errors:

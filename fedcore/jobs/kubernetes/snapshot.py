@@ -59,6 +59,8 @@ class Snapshot:
     """The name to show for each worker that belongs to a site."""
     has_own_ttl: bool = False
     """Whether the spec has a ``ttlSecondsAfterFinished``, which overrides that of the profile."""
+    own_state_claim: str | None = None
+    """The spec's ``workers.stateClaimName``."""
 
     def condition(self, kind: str) -> Condition | None:
         """Return a condition, or None if it was never set."""
@@ -159,6 +161,7 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
         pods=summarize_pods(pods, metadata["uid"]),
         sites=Workers.model_construct(replicas=replicas, sites=sites).site_names or None,
         has_own_ttl="ttlSecondsAfterFinished" in spec,
+        own_state_claim=workers.get("stateClaimName"),
     )
 
 

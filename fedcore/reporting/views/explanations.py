@@ -236,14 +236,6 @@ JOB_PROBLEMS = {
         "correct the job's queue or priority with kubectl label --overwrite, or ask the queue's "
         "administrator; if its Workload is deactivated, set spec.active there to true",
     ),
-    "ClientStateAtRisk": Explanation(
-        "its workers keep their client state in their pods",
-        "to keep the state, start a new job with workers.stateClaimTemplate",
-    ),
-    "TrainingAtRisk": Explanation(
-        "its rounds are long, and its workers keep their checkpoints in their pods",
-        "to keep them, start a new job with workers.stateClaimTemplate",
-    ),
     "WorkersWithoutData": Explanation(
         "some of its workers have no volume with data",
         "add an entry for them to workers.data; if they need no volume, give it only their indexes",
@@ -310,6 +302,11 @@ PROCESS_PROBLEMS = {
         "free resources on the nodes, or lower the pods' requests; also check nodeSelector, "
         "tolerations and the zone of their volumes; an autoscaler may only need a minute",
         changes_pods=True,
+    ),
+    "VolumeUnreachable": Explanation(
+        "cannot be placed on a node that can mount its state volume",
+        "unless it gets a new claim, bring the node back; in a cloud, add a node in the volume's "
+        "zone; to go on without the worker, lower quorum.percent",
     ),
     "SchedulingGated": Explanation(
         "must wait for another controller, for example Kueue", "check that controller's queue"
@@ -416,6 +413,7 @@ PROCESS_PROBLEMS = {
     "Shutdown": _SHUTDOWN,
     "Preempting": _PREEMPTED,
     "Deleted": Explanation("got deleted"),
+    "ClaimReplaced": Explanation("got a new, empty state volume"),
     "PreemptionByScheduler": _PREEMPTED,
     "DeletionByTaintManager": Explanation("ran on a node that was lost or tainted"),
     "EvictionByEvictionAPI": Explanation("got evicted, for example by a drain"),

@@ -173,6 +173,9 @@ class Site(Model):
         return parse_indexes(self.indexes)
 
 
+_DECLINED_VOLUME = "with stateVolume: false, set neither stateClaimName nor stateClaimTemplate"
+
+
 class Workers(Model):
     """Number and pods of the workers."""
 
@@ -181,6 +184,11 @@ class Workers(Model):
             rule(
                 "!(has(self.stateClaimName) && has(self.stateClaimTemplate))",
                 "set stateClaimName or stateClaimTemplate, not both",
+            ),
+            rule(
+                "!has(self.stateVolume) || self.stateVolume"
+                " || !(has(self.stateClaimName) || has(self.stateClaimTemplate))",
+                _DECLINED_VOLUME,
             ),
             rule(
                 "self.evaluators <= self.replicas",
@@ -213,12 +221,15 @@ class Workers(Model):
     worker's container is called ``worker``."""
     data: tuple[DataEntry, ...] = Field((), max_length=64, strict=False)
     """Per-worker volumes and node placement (Kubernetes only)."""
+    state_volume: bool | None = None
+    """Whether each worker gets a volume for the state that it needs when its pod is replaced
+    (Kubernetes only). If unset, the job's profile decides: by default, each training worker gets
+    one, except in a simulation and with ``coordinator.checkpoint.ephemeral``."""
     state_claim_template: dict[str, Any] | None = None
-    """PersistentVolumeClaim to create for each worker, for the state that its task keeps when the
-    pod is replaced (Kubernetes only).
+    """PersistentVolumeClaim to create for each worker's state, for example with another size
+    (Kubernetes only). The job's profile has defaults for it.
 
-    It is kept when the job is scaled down, and is deleted with the job. The job's profile may have
-    defaults for it. Without a claim, the state is lost with the pod.
+    It is kept when the job is scaled down, and is deleted with the job.
     """
     state_claim_name: ObjectName | None = None
     """Existing PersistentVolumeClaim for the state. ``{index}`` is replaced by the worker's index.
@@ -352,6 +363,9 @@ class Workers(Model):
             raise broken_rule(
                 "stateClaimName", "set stateClaimName or stateClaimTemplate, not both"
             )
+        has_claim = self.state_claim_name is not None or self.state_claim_template is not None
+        if has_claim and self.state_volume is False:
+            raise broken_rule("stateVolume", _DECLINED_VOLUME)
         return self
 
     @model_validator(mode="after")

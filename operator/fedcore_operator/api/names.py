@@ -92,11 +92,6 @@ def claim_name(job: StoredJob) -> str:
     return f"{run_name(job)}-checkpoint"
 
 
-def state_claim_name(job: StoredJob, index: int) -> str:
-    """Return the name of a worker's PersistentVolumeClaim created from ``stateClaimTemplate``."""
-    return f"{job.name}-{Role.WORKER}-{index}-state"
-
-
 def pod_group_name(job: StoredJob, attempt_base: int) -> str:
     """Return the name of the workers' PodGroup.
 

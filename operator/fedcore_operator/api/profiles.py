@@ -16,13 +16,11 @@ from pydantic import ConfigDict, Field
 
 from fedcore._util.files.strict_model import Model
 from fedcore.spec.field_types import YEAR_SECONDS
-from fedcore.spec.status import ProfileDefaults
 from fedcore_operator.api.names import run_name
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from fedcore.spec.sections.workers import Workers
     from fedcore_operator.api.job import Job
 
 DEFAULT = "default"
@@ -74,10 +72,13 @@ class CheckpointVolume(_Values):
 class StateVolume(_Values):
     """Defaults for the volume with a worker's state."""
 
+    enabled: bool = True
+    """False: workers have a volume only if their job asks for one."""
     size: str = Field("", max_length=32)
-    """Requested storage. Empty: workers have a volume only if their job asks for one."""
+    """Requested storage. Empty: as much as a worker's scratch space, and only if the cluster has a
+    StorageClass for it."""
     storage_class: str = Field("", max_length=253)
-    """Empty: the cluster's default."""
+    """Empty: that of the coordinator's volume."""
 
 
 class Profile(_Values):
@@ -101,16 +102,6 @@ class Profile(_Values):
     """Settings for the coordinator."""
     workers: RoleProfile
     """Settings for the workers."""
-
-    @property
-    def defaults(self) -> ProfileDefaults | None:
-        """What a job that starts now keeps of this profile; None if there is nothing."""
-        defaults = ProfileDefaults(
-            state_volume_size=self.state_volume.size,
-            state_storage_class=self.state_volume.storage_class,
-            ttl_seconds_after_finished=self.ttl_seconds_after_finished,
-        )
-        return None if defaults == ProfileDefaults() else defaults
 
     def allows(self, namespace: str) -> bool:
         """Return whether the jobs of a namespace may use this profile."""
@@ -161,45 +152,6 @@ def profile_of(job: Job, profiles: Mapping[str, Profile]) -> Profile:
     profile = find_profile(job, profiles)
     assert profile is not None
     return profile
-
-
-def with_profile(job: Job, profiles: Mapping[str, Profile]) -> Job:
-    """Return the job with its profile's bucket and defaults, unless it makes its own choices."""
-    job = with_bucket(job, profiles)
-
-    # A job that has started keeps its defaults. Otherwise a change of the profile could take the
-    # state from its workers, or delete it long after its end.
-    defaults = job.status.profile_defaults
-    if job.status.start_time is None:
-        profile = find_profile(job, profiles)
-        defaults = None if profile is None else profile.defaults
-    if defaults is None:
-        return job
-
-    changes: dict[str, Any] = {"workers": _with_state_volume(job.spec.workers, defaults)}
-    if job.spec.ttl_seconds_after_finished is None:
-        changes["ttl_seconds_after_finished"] = defaults.ttl_seconds_after_finished
-    return replace(job, spec=job.spec.model_copy(update=changes), profile_defaults=defaults)
-
-
-def _with_state_volume(workers: Workers, defaults: ProfileDefaults) -> Workers:
-    """Return the workers with the size and StorageClass that their claim template lacks."""
-    if workers.state_claim_name is not None:
-        return workers
-    if workers.state_claim_template is None and not defaults.state_volume_size:
-        return workers
-    template = workers.state_claim_template or {}
-    own_spec = template.get("spec", {})
-    if not isinstance(own_spec, dict):  # the job will be refused
-        return workers
-
-    spec: dict[str, Any] = {}
-    if defaults.state_volume_size:
-        spec["resources"] = {"requests": {"storage": defaults.state_volume_size}}
-    if defaults.state_storage_class:
-        spec["storageClassName"] = defaults.state_storage_class
-    completed = template | {"spec": spec | own_spec}
-    return workers.model_copy(update={"state_claim_template": completed})
 
 
 def with_bucket(job: Job, profiles: Mapping[str, Profile]) -> Job:

@@ -325,6 +325,7 @@ def _create_pod(
     status: Status, job: Job, pod: DesiredPod, input_json: str, settings: OperatorSettings
 ) -> CreatePod:
     images = resolve_images(job, settings)
+    job = replace(job, status=status)  # the names of the claims are in the new status
     if pod.index is not None:
         manifest = worker_pod(job, settings, images, pod.index, pod.attempt)
         manifest = add_gang_scheduler(manifest, job, status, pod.index)
@@ -333,7 +334,7 @@ def _create_pod(
     else:
         manifest = coordinator_pod(job, settings, images, pod.attempt, input_json)
         manifest = add_admission(manifest, status, None)
-        claim = checkpoint_claim(replace(job, status=status), settings, manifest)
+        claim = checkpoint_claim(job, settings, manifest)
     is_replacement = pod.index is None or pod.attempt > status.attempt_base
     manifest = avoid_bad_nodes(manifest, status, is_replacement=is_replacement)
     if is_finished(status):

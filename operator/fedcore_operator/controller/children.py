@@ -30,6 +30,7 @@ from fedcore_operator.api.conditions import is_finished, is_queued, waits_for_ku
 from fedcore_operator.controller.delivery import delivery_input
 from fedcore_operator.controller.restarts import current_workers, given_up_workers
 from fedcore_operator.controller.scheduling_gates import without_limits_on_waiting
+from fedcore_operator.controller.stranded_workers import first_attempts
 from fedcore_operator.controller.suspend import is_active
 from fedcore_operator.resources.disruption_budget import worker_budget
 from fedcore_operator.resources.job_input import job_input
@@ -98,7 +99,10 @@ def desired_children(
         objects.append(worker_budget(job))
 
     given_up = [entry.index for entry in given_up_workers(status, job)]
-    input_json = job_input(without_limits_on_waiting(job, status), given_up, status.ending)
+    attempts = first_attempts(status, job, observed, now)
+    input_json = job_input(
+        without_limits_on_waiting(job, status), given_up, status.ending, attempts
+    )
     return Children(objects, _training_pods(status, job, observed), input_json)
 
 

@@ -28,9 +28,6 @@ if TYPE_CHECKING:
 _START_OVER = "to start over, delete the job and apply it again"
 _NEEDS_MORE_ROUNDS = "it has completed its rounds; increase spec.rounds to train further"
 
-_LONG_ROUND_SECONDS = 300
-"""From this length on, a round has a checkpoint by default."""
-
 
 def asks_to_continue(job: StoredJob) -> bool:
     """Return whether the job has ended, and has a valid spec that asks for more."""
@@ -83,12 +80,12 @@ def resumption(job: Job) -> Resumption:
     lasting_obstacle = _lasting_obstacle(job)
     if lasting_obstacle:
         return Resumption(reason="Impossible", message=lasting_obstacle)
-    if would_lose_client_state(job):
+    if _would_lose_client_state(job):
         return Resumption(
             reason="NotAdvised",
-            message="its workers keep their client state in their pods, so continuing the job "
-            "would reset that state and change the result; to keep the state, start a new job "
-            "with workers.stateClaimTemplate",
+            message="its workers have no volumes, so they would go on without their client state, "
+            "or stop if they cannot; to keep the state, start a new job with "
+            "workers.stateVolume: true",
         )
     return _reported(job.status)
 
@@ -129,26 +126,10 @@ def _lasting_obstacle(job: Job) -> str:
     return reported.message if reported.reason == "Impossible" else ""
 
 
-def would_lose_client_state(job: Job) -> bool:
+def _would_lose_client_state(job: Job) -> bool:
     """Return whether a worker is known to have a client state that would go with its pod."""
     reports = (job.status.result, job.status.progress)
     has_state = any(report is not None and report.workers_with_state for report in reports)
-    return has_state and not keeps_client_state(job)
-
-
-def would_lose_long_training(job: Job) -> bool:
-    """Return whether the rounds have turned out long, and checkpoints go with their pods."""
-    progress = job.status.progress
-    if progress is None or keeps_client_state(job):
-        return False
-    seconds = [float(closed.seconds) for closed in progress.recent_rounds]
-    if progress.open_round is not None:
-        seconds.append(progress.open_round.seconds)
-    return max(seconds, default=0) >= _LONG_ROUND_SECONDS
-
-
-def keeps_client_state(job: Job) -> bool:
-    """Return whether client state outlives the job's pods, on claims or at sites."""
     workers = job.spec.workers
     has_claims = workers.state_claim_template is not None or workers.state_claim_name is not None
-    return has_claims or not workers.own_slots
+    return has_state and bool(workers.own_slots) and not has_claims

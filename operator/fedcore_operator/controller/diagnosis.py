@@ -32,11 +32,7 @@ from fedcore_operator.api.conditions import (
 from fedcore_operator.api.job import Job
 from fedcore_operator.controller.admission import pod_refusal
 from fedcore_operator.controller.bad_nodes import suspect_node
-from fedcore_operator.controller.continuation import (
-    resumption,
-    would_lose_client_state,
-    would_lose_long_training,
-)
+from fedcore_operator.controller.continuation import resumption
 from fedcore_operator.controller.deadlines import next_deadline
 from fedcore_operator.controller.pending_pods import (
     coordinator_problem,
@@ -270,14 +266,6 @@ def _past_problems(job: Job, settings: OperatorSettings) -> Iterator[JobProblem]
             time=last_exit.time,
             fix=fix,
         )
-
-    if job.queue is not None and would_lose_client_state(job) and not is_finished(status):
-        message = "each return to the queue resets the client state, which changes the result"
-        yield JobProblem(reason=Reason.CLIENT_STATE_AT_RISK, message=message)
-
-    if would_lose_long_training(job) and not is_finished(status):
-        message = "a worker that loses its pod repeats its whole round"
-        yield JobProblem(reason=Reason.TRAINING_AT_RISK, message=message)
 
     uncovered = describe_uncovered_workers(job.spec)
     if uncovered:

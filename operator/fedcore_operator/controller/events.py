@@ -8,7 +8,7 @@ alone: see `recent_events`.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING, Literal
 
@@ -27,11 +27,6 @@ from fedcore_operator.api.conditions import (
     reason_of,
 )
 from fedcore_operator.api.job import Job
-from fedcore_operator.controller.continuation import (
-    keeps_client_state,
-    would_lose_client_state,
-    would_lose_long_training,
-)
 from fedcore_operator.controller.restarts import describe_exit
 from fedcore_operator.resources.checkpoint_volume import keeps_checkpoints
 
@@ -66,8 +61,6 @@ def job_events(job: Job, before: Status, after: Status) -> tuple[KubeEvent, ...]
         *_switch(before, after, ConditionType.SUSPENDED),
         *_start(before, after),
         *_switch(before, after, ConditionType.QUEUED),
-        *_client_state(job, before, after),
-        *_long_rounds(job, before, after),
         *_restarts(job, before, after),
         *_quorum(before, after),
         *_round(before, after),
@@ -115,11 +108,6 @@ def continued_event(job: Job) -> KubeEvent:
         f"the job had ended ({end_reason(job.status)}), and continues from its latest checkpoint "
         f"up to round {job.spec.rounds}"
     )
-    if not keeps_client_state(job):
-        message += (
-            "; its workers have no state volumes, so they start without the client state of "
-            "earlier rounds"
-        )
     return KubeEvent("Normal", "Continued", message)
 
 
@@ -182,25 +170,6 @@ def _start(before: Status, after: Status) -> Iterator[KubeEvent]:
     if coordinator.attempt == 1 and coordinator.started and not before.coordinator.started:
         message = f"the coordinator's address is {coordinator.address}"
         yield KubeEvent("Normal", "Started", message, _key(after))
-
-
-def _client_state(job: Job, before: Status, after: Status) -> Iterator[KubeEvent]:
-    """Warn as soon as a job in a queue turns out to have a client state that it could lose."""
-    if job.queue is None or is_finished(after):
-        return
-    was_known = would_lose_client_state(replace(job, status=before))
-    if not was_known and would_lose_client_state(replace(job, status=after)):
-        message = "a preemption would reset the client state; use workers.stateClaimTemplate"
-        yield KubeEvent("Warning", str(Reason.CLIENT_STATE_AT_RISK), message)
-
-
-def _long_rounds(job: Job, before: Status, after: Status) -> Iterator[KubeEvent]:
-    """Warn as soon as a job without volumes turns out to have long rounds."""
-    was_known = would_lose_long_training(replace(job, status=before))
-    is_known = would_lose_long_training(replace(job, status=after))
-    if is_known and not was_known and not is_finished(after):
-        message = "a worker that loses its pod repeats its round; use workers.stateClaimTemplate"
-        yield KubeEvent("Warning", str(Reason.TRAINING_AT_RISK), message, _key(after))
 
 
 def _restarts(job: Job, before: Status, after: Status) -> Iterator[KubeEvent]:

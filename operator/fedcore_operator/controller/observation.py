@@ -90,6 +90,8 @@ class Observation:
     readers: tuple[ReaderPod, ...] = ()
     checked_volume: str = ""
     """The PersistentVolume that this process has lately retained, or tried to."""
+    shared_claims: frozenset[str] = frozenset()
+    """Those data claims of stranded workers that several nodes can mount at once."""
 
 
 @dataclass(frozen=True, slots=True)

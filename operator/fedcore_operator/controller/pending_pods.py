@@ -24,7 +24,9 @@ from fedcore_operator.controller.exit_causes import has_ended, is_lost
 from fedcore_operator.controller.progress import bucket_problem, run_has_ended
 from fedcore_operator.controller.restarts import current_workers
 from fedcore_operator.controller.start_model import describe_reader_problem
+from fedcore_operator.controller.stranded_workers import describe_stranding, is_stranded
 from fedcore_operator.controller.suspend import is_active, why_inactive
+from fedcore_operator.resources.worker_state import mounted_state_claim
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -96,8 +98,11 @@ def pending_workers(
     status: Status, job: Job, observed: Observation, now: datetime
 ) -> Iterator[JobProblem]:
     """Yield a problem for each worker that something keeps from running."""
-    for entry, _ in current_workers(status, job, observed):
+    for entry, pod in current_workers(status, job, observed):
         problem = _why_pending(entry.index, entry, observed, now)
+        if problem and is_stranded(pod) and mounted_state_claim(job, status, entry.index):
+            message = f"{describe_stranding(status, job, entry, observed, now)}; {problem.message}"
+            problem = process_problem(entry.index, Reason.VOLUME_UNREACHABLE, message)
         if problem is not None:
             yield problem
 

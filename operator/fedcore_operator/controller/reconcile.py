@@ -55,6 +55,10 @@ from fedcore_operator.controller.restarts import (
 from fedcore_operator.controller.scale_down import remove_workers
 from fedcore_operator.controller.scheduling_gates import set_gated
 from fedcore_operator.controller.start_model import note_copy
+from fedcore_operator.controller.stranded_workers import (
+    move_stranded_workers,
+    replace_deleted_claims,
+)
 from fedcore_operator.controller.suspend import (
     is_active,
     reopen,
@@ -63,7 +67,8 @@ from fedcore_operator.controller.suspend import (
     why_inactive,
 )
 from fedcore_operator.controller.version_skew import with_images
-from fedcore_operator.resources.pods import coordinator_pod, resolve_images
+from fedcore_operator.resources.pods import coordinator_pod, resolve_images, worker_pod
+from fedcore_operator.resources.worker_state import describe_log_reader, mounted_state_claim
 from fedcore_operator.resources.workload import add_admission
 
 if TYPE_CHECKING:
@@ -223,11 +228,16 @@ def _prepare_pods(status: Status, job: Job, settings: OperatorSettings, now: dat
 
 
 def _with_reader(status: Status, job: Job, settings: OperatorSettings) -> Status:
-    """Return the status with the settings of a pod that can read the coordinator's volume."""
+    """Return the status with the settings of the pods that can read the job's volumes."""
     assert status.images is not None
     coordinator = coordinator_pod(job, settings, status.images, attempt=1, input_json="")
     reader = describe_reader(add_admission(coordinator, status, None))
-    return status.model_copy(update={"reader": reader})
+    log_reader = None
+    slots = job.spec.workers.own_slots
+    if slots and mounted_state_claim(job, status, slots[0]):
+        worker = worker_pod(job, settings, status.images, slots[0], attempt=1)
+        log_reader = describe_log_reader(coordinator, add_admission(worker, status, slots[0]))
+    return status.model_copy(update={"reader": reader, "log_reader": log_reader})
 
 
 def _next_status(
@@ -274,6 +284,8 @@ def _next_status(
     # Each step reads what the earlier ones have written, and the last one may fail the job.
     for step in (
         restart_workers,
+        move_stranded_workers,
+        replace_deleted_claims,
         remove_workers,
         count_workers,
         set_progress,

@@ -101,9 +101,7 @@ def restart_workers(status: Status, job: Job, observed: Observation, now: dateti
     """
     entries = worker_entries(status)
     started = started_workers(status)
-    policy = RestartPolicy(
-        job.spec.workers.max_restarts_per_worker, job.spec.failure_policy.restart_backoff_seconds
-    )
+    policy = _worker_policy(job)
     coordinator = observed.pods.get(None, status.coordinator.attempt)
     for entry, pod in current_workers(status, job, observed):
         index = entry.index
@@ -133,6 +131,25 @@ def restart_workers(status: Status, job: Job, observed: Observation, now: dateti
             entries[index] = _give_up(entry, end)
         status = _record(status, index, entry, successor, end, policy)
     return with_workers(status, _with_few_exits(entries.values()), started)
+
+
+def replace_worker(status: Status, job: Job, entry: WorkerIndex, last_exit: LastExit) -> Status:
+    """Return the status with the next attempt of a worker whose pod will never start."""
+    policy = _worker_policy(job)
+    end = AttemptEnd(Cause.DISRUPTED, last_exit)
+    successor = _next_attempt(entry, end, policy)
+    assert successor is not None, "disruptions are not limited"
+    status = _record(status, entry.index, entry, successor, end, policy)
+    entries = worker_entries(status) | {entry.index: successor}
+    started = started_workers(status) - {entry.index}
+    return with_workers(status, _with_few_exits(entries.values()), started)
+
+
+def _worker_policy(job: Job) -> RestartPolicy:
+    spec = job.spec
+    return RestartPolicy(
+        spec.workers.max_restarts_per_worker, spec.failure_policy.restart_backoff_seconds
+    )
 
 
 def _give_up(entry: WorkerIndex, end: AttemptEnd) -> WorkerIndex:

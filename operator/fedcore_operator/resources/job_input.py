@@ -20,7 +20,7 @@ from fedcore_operator.api.profiles import profile_name
 from fedcore_operator.resources.project import shipped_weights
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
     from fedcore.spec.status import Ending, StartedFrom
     from fedcore_operator.api.job import Job
@@ -33,6 +33,7 @@ _OPERATOR_FIELDS: dict[str, Any] = {
         "image",
         "resources",
         "env",
+        "state_volume",
         "state_claim_template",
         "state_claim_name",
     },
@@ -43,7 +44,12 @@ _OPERATOR_FIELDS: dict[str, Any] = {
 """Useless to the coordinator, and some are large."""
 
 
-def job_input(job: Job, given_up: Iterable[int], ending: Ending | None) -> str:
+def job_input(
+    job: Job,
+    given_up: Iterable[int],
+    ending: Ending | None,
+    first_attempts: Mapping[int, int] | None = None,
+) -> str:
     """Return the annotation's text.
 
     It is deterministic, so a different text means that the coordinator has to be updated.
@@ -54,6 +60,8 @@ def job_input(job: Job, given_up: Iterable[int], ending: Ending | None) -> str:
         Indexes of workers that exhausted their restarts.
     ending : Ending or None
         Why the coordinator should end the job, if it should.
+    first_attempts : mapping, optional
+        By index, the attempt before which the coordinator must refuse a worker.
     """
     data: dict[str, Any] = {
         "name": job.name,
@@ -71,6 +79,8 @@ def job_input(job: Job, given_up: Iterable[int], ending: Ending | None) -> str:
         data["start_model"] = _model_location(job.started_from)
     if job.status.continuation is not None:
         data["continuations"] = job.status.continuation.count
+    if first_attempts:
+        data["first_attempts"] = dict(first_attempts)
     if ending is not None:
         data["end"] = {"reason": ending.reason, "message": ending.message}
     return json.dumps(data, separators=(",", ":"), sort_keys=True)

@@ -15,6 +15,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.process.addresses import ALL_INTERFACES
+from fedcore.spec.state_claims import LOGS_SUFFIX
 from fedcore.spec.status import Images
 from fedcore_operator.api import names
 from fedcore_operator.api.conditions import ConditionType, is_finished, is_true
@@ -216,7 +217,7 @@ def worker_pod(
         for key in ("kubernetes.io/hostname", "topology.kubernetes.io/zone")
     ]
 
-    claim = mounted_state_claim(job, index)
+    claim = mounted_state_claim(job, job.status, index)
     if claim is not None:
         _mount(pod, "fedcore-state", STATE_DIR, claim_source(claim))
     _mount(pod, "fedcore-ready", _RUN_DIR, {"emptyDir": {}})
@@ -289,8 +290,9 @@ def _worker_env(job: Job, index: int) -> dict[str, str]:
     if path := data_path(job, index):
         env["FEDCORE_DATA"] = path
     # Without a claim the worker creates a temporary folder, and logs that it is lost with the pod.
-    if mounted_state_claim(job, index):
+    if mounted_state_claim(job, job.status, index):
         env["FEDCORE_STATE_DIR"] = f"{STATE_DIR}/{state_folder(job)}"
+        env["FEDCORE_LOG_DIR"] = f"{STATE_DIR}/{names.run_name(job)}{LOGS_SUFFIX}"
     return env
 
 

@@ -50,6 +50,19 @@ def data_path(job: Job, index: int) -> str | None:
     return None
 
 
+def data_claims(job: Job, index: int) -> set[str]:
+    """Return the names of the claims that the job gives a worker besides that for its state."""
+    template = job.spec.workers.template or {}
+    volumes = [_volume_source(entry, index) for entry in _entries(job, index).values()]
+    volumes += template.get("spec", {}).get("volumes") or ()
+    names = set()
+    for volume in volumes:
+        match volume:
+            case {"persistentVolumeClaim": {"claimName": str(name)}}:
+                names.add(name)
+    return names
+
+
 def distinct_workers(job: Job) -> tuple[int, ...]:
     """Return the lowest index for each distinct set of data entries.
 

@@ -11,7 +11,7 @@ import random
 import time
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from fedcore._util.process.log import log_event, log_failure
 from fedcore.spec import KIND
@@ -19,7 +19,7 @@ from fedcore.spec.retained_claim import parse_claim
 from fedcore_operator.api.conditions import is_finished
 from fedcore_operator.api.job import Job, last_accepted, parse_job, with_sites
 from fedcore_operator.api.names import workload_name
-from fedcore_operator.api.profiles import with_profile
+from fedcore_operator.api.profile_defaults import with_profile
 from fedcore_operator.api.start_model import needs_other_jobs, with_source_claim, with_start_model
 from fedcore_operator.clients.event_recorder import EventRecorder
 from fedcore_operator.controller.admission import needs_dry_run, storage_problem
@@ -30,17 +30,20 @@ from fedcore_operator.controller.observation import JobPods, Observation, parse_
 from fedcore_operator.controller.progress import belongs_to, poll_address
 from fedcore_operator.controller.reconcile import reconcile
 from fedcore_operator.controller.signatures import parse_signed_pod
+from fedcore_operator.controller.stranded_workers import is_stranded
 from fedcore_operator.errors import ApiRequestError
 from fedcore_operator.resources.metadata import controller_of, kind_and_name
 from fedcore_operator.resources.pods import dry_run_manifests
 from fedcore_operator.resources.secrets import pod_secret
+from fedcore_operator.resources.worker_data import data_claims
+from fedcore_operator.resources.worker_state import has_optional_volumes, probe_claim
 from fedcore_operator.runtime.executor import Execution, ExecutorState
 from fedcore_operator.runtime.kueue import ClusterObjectReader
 from fedcore_operator.runtime.pod_warnings import PodWarnings
 from fedcore_operator.runtime.site_cache import SiteCache
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from fedcore.spec.retained_claim import ClaimState
     from fedcore_operator.api.job import RejectedJob, StoredJob
@@ -61,6 +64,7 @@ _RESYNC_SECONDS = 600.0
 _MIN_BACKOFF_SECONDS = 1.0
 _MAX_BACKOFF_SECONDS = 60.0
 _EVENT_RETRY_SECONDS = 5.0
+_SHARED_MODES = frozenset({"ReadOnlyMany", "ReadWriteMany"})
 _MAX_CONCURRENT_READS = 2
 """Reads of all pods of a job: a thousand pods take 50 MB until the cache has reduced them."""
 
@@ -331,11 +335,27 @@ class Reconciler:
             read_errors=read_errors,
             readers=tuple(readers),
             checked_volume=state.checked_volume,
+            shared_claims=await self._find_shared_claims(accepted, job_pods),
         )
+
+    async def _find_shared_claims(self, job: Job | None, pods: JobPods) -> frozenset[str]:
+        """Read the data claims of stranded workers, and return those that tie them to no node."""
+        if job is None:
+            return frozenset()
+        names: set[str] = set()
+        for pod in pods.all:
+            if pod.index is not None and is_stranded(pod):
+                names |= data_claims(job, pod.index)
+        shared = set()
+        for name in names:
+            claim = await self._get_claim(job.namespace, name)
+            if claim is not None and _SHARED_MODES.intersection(claim["spec"]["accessModes"]):
+                shared.add(name)
+        return frozenset(shared)
 
     async def _resolve(self, job: Job, now: datetime) -> Job:
         """Return the job with what its profile, earlier jobs and the FederatedSites add to it."""
-        job = with_profile(job, self._settings.profiles)
+        job = await self._with_profile(job)
         others = await self._read_jobs(job.namespace) if needs_other_jobs(job) else []
         job = with_start_model(job, others)
         for other in others:
@@ -346,6 +366,21 @@ class Reconciler:
         registered = await self.sites.read(job.namespace)
         return with_sites(job, registered, self._executor.credentials.coordinator_key(job), now)
 
+    async def _with_profile(self, job: Job) -> Job:
+        """Return the job with its profile, but without optional volumes that cannot be had."""
+        complete = with_profile(job, self._settings.profiles)
+        if job.status.start_time is not None or not has_optional_volumes(complete):
+            return complete
+        response = await self._kube.create(probe_claim(complete), dry_run=True)
+        result = dry_run_result(response.status, "PersistentVolumeClaim")
+        if result is None:
+            message = f"the dry run of a state claim failed: {response.status.message}"
+            raise ApiRequestError(message, response.status.code)
+        # The API server fills in the default StorageClass. A quota may forbid claims altogether.
+        lacks_class = response.ok and not response.body["spec"].get("storageClassName")
+        has_storage = result.accepted and not lacks_class
+        return with_profile(job, self._settings.profiles, has_storage=has_storage)
+
     async def _read_claim(self, job: StoredJob) -> ClaimState | None:
         """Read the claim with a job's run; None if it has none.
 
@@ -353,11 +388,14 @@ class Reconciler:
         """
         if not job.status.checkpoint_claim:
             return None
-        metadata = {"namespace": job.namespace, "name": job.status.checkpoint_claim}
+        return parse_claim(await self._get_claim(job.namespace, job.status.checkpoint_claim))
+
+    async def _get_claim(self, namespace: str, name: str) -> Mapping[str, Any] | None:
+        metadata = {"namespace": namespace, "name": name}
         response = await self._kube.get({"kind": "PersistentVolumeClaim", "metadata": metadata})
         if not response.ok and response.status.code != 404:
             raise ApiRequestError(response.status.message, response.status.code)
-        return parse_claim(response.body if response.ok else None)
+        return response.body if response.ok else None
 
     async def _read_jobs(self, namespace: str) -> list[StoredJob]:
         """Read the jobs of a namespace. The cache may not know yet that the last one has ended."""

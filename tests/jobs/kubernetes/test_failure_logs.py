@@ -1,5 +1,6 @@
 """When ``logs`` and ``why`` turn to the logs that a job has kept, and which of them they show."""
 
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -7,9 +8,12 @@ import pytest
 from fedcore.jobs.interface import LogSelection
 from fedcore.jobs.kubernetes import failure_logs
 from fedcore.jobs.kubernetes.failure_logs import find_lost_attempts, quote_lost_logs, read_lost_logs
+from fedcore.jobs.kubernetes.fetch import log_reader_manifest
+from fedcore.jobs.kubernetes.snapshot import take_snapshot
 from fedcore.runs.failure_logs import WorkerAttempt
 from support.fedjob_objects import ended, job, problem, running, snapshot, up
 from support.messenger import Transcript
+from tests.operator.controller.test_diagnosis import Run
 
 RESTARTED = [{"index": 1, "attempt": 2, "restarts": 1}]
 KEPT = {WorkerAttempt(0, 1): ["a", "error: x"], WorkerAttempt(1, 1): ["b", "error: x"]}
@@ -65,3 +69,25 @@ def test_why_quotes_an_error_once_and_only_while_it_matters(source):
     held_up = running(workerIndexes=RESTARTED, problems=[problem("crashed", "1")])
     [remark] = quote_lost_logs(source, snapshot(held_up))
     assert "worker-1" in remark.sentence
+
+
+def test_a_reader_mounts_only_the_logs_and_is_like_a_worker_without_its_gpu():
+    pod = {
+        "nodeSelector": {"pool": "gpu"},
+        "tolerations": [{"key": "gpu", "operator": "Exists"}],
+        "securityContext": {"runAsUser": 1000},
+    }
+    run = Run({"template": {"spec": pod}, "resources": {"limits": {"nvidia.com/gpu": 1}}})
+    variables = run.pod("worker-0-1")["spec"]["containers"][0]["env"]
+    folders = {variable["name"]: variable.get("value") for variable in variables}
+
+    reader = log_reader_manifest(take_snapshot(run.cluster.job), "reader", "claim")["spec"]
+    [container] = reader["containers"]
+    [mount] = container["volumeMounts"]
+    assert f"/var/lib/fedcore/{mount['subPath']}" == folders["FEDCORE_LOG_DIR"]
+    assert not Path(folders["FEDCORE_STATE_DIR"]).is_relative_to(folders["FEDCORE_LOG_DIR"])
+    assert mount["readOnly"]
+    assert reader["securityContext"]["runAsUser"] == 1000
+    assert pod["tolerations"][0] in reader["tolerations"]
+    assert "nodeSelector" not in reader
+    assert "nvidia" not in str(container)

@@ -16,7 +16,10 @@ DEFAULTS = {
     "ttlSecondsAfterFinished": 3600,
 }
 TIDY = make_settings(DEFAULTS, other={"namespaces": ["*"], "stateVolume": {"size": "1Gi"}})
-PLAIN = make_settings()
+PLAIN = make_settings({"stateVolume": {"enabled": False}})
+EPHEMERAL = {"checkpoint": {"ephemeral": True}}
+OWN_CLASS = {"checkpoint": {"volumeClaimTemplate": {"spec": {"storageClassName": "own"}}}}
+SIMULATION = {"clients": 10}
 
 
 def claims(cluster, suffix):
@@ -59,14 +62,53 @@ def test_workers_get_the_state_volume_of_the_profile_unless_the_job_chooses(prof
     assert state_volumes(cluster) == expected
 
 
-def test_a_storage_class_alone_gives_no_volumes():
-    assert state_volumes(started(make_settings({"stateVolume": {"storageClass": "fast"}}))) == []
+@pytest.mark.parametrize(
+    ("profile", "spec", "workers", "expected"),
+    [
+        pytest.param({}, {}, {}, [("20Gi", None)], id="by default"),
+        pytest.param({"scratchSize": "1Gi"}, {}, {}, [("1Gi", None)], id="as the scratch space"),
+        pytest.param(
+            {},
+            {},
+            {"resources": {"requests": {"ephemeral-storage": "1Ti"}}},
+            [("1Ti", None)],
+            id="as the job's larger scratch space",
+        ),
+        pytest.param(
+            {"checkpointVolume": {"storageClass": "gp3"}},
+            {},
+            {},
+            [("20Gi", "gp3")],
+            id="of the profile's class for the model",
+        ),
+        pytest.param(
+            {}, {"coordinator": OWN_CLASS}, {}, [("20Gi", "own")], id="of the job's class for it"
+        ),
+        pytest.param({}, {}, {"stateVolume": False}, [], id="declined by the job"),
+        pytest.param(DEFAULTS, {}, {"stateVolume": False}, [], id="even if the profile has a size"),
+        pytest.param({"stateVolume": {"enabled": False}}, {}, {}, [], id="declined by the profile"),
+        pytest.param({}, {}, {"replicas": 2, "evaluators": 1}, [("20Gi", None)], id="no evaluator"),
+        pytest.param({}, {"coordinator": EPHEMERAL}, {}, [], id="no job without storage"),
+        pytest.param({}, {"simulation": SIMULATION}, {}, [], id="no simulation"),
+        pytest.param(
+            {},
+            {"simulation": SIMULATION},
+            {"stateVolume": True},
+            [("20Gi", None)],
+            id="unless it asks",
+        ),
+    ],
+)
+def test_each_training_worker_gets_a_volume(profile, spec, workers, expected):
+    cluster = started(make_settings(profile), workers={"replicas": 1, **workers}, **spec)
+    assert cluster.pods_of("worker")
+    assert state_volumes(cluster) == expected
 
 
 def test_the_state_volume_of_a_profile_suffices_for_a_privacy_ledger():
     private = {"privacy": {"epsilon": 3}}
     assert started(PLAIN, **private).status.reason == "InvalidPodTemplate"
-    assert len(started(TIDY, **private).pods_of("worker")) == 2
+    assert len(started(make_settings(), **private).pods_of("worker")) == 2
 
 
 @pytest.mark.parametrize(("at_start", "later", "volumes"), [(TIDY, PLAIN, 3), (PLAIN, TIDY, 0)])

@@ -80,7 +80,9 @@ def test_more_rounds_continue_a_job_on_its_volume_again_and_again():
             rounds,
         )
     assert [name for kind, name in cluster.objects if kind == "PersistentVolumeClaim"] == [
-        status.checkpoint_claim
+        status.checkpoint_claim,
+        "mnist-worker-0-state",
+        "mnist-worker-1-state",
     ]
 
 
@@ -172,4 +174,3 @@ def test_a_job_waits_for_a_quota_without_losing_its_result_or_being_deleted():
     assert Delete("FederatedJob", job.name, job.uid) not in decision.actions
     decision = reconcile(job, observe(dry_run=DryRunResult(Reason.VALID)), SETTINGS, later)
     assert [event.reason for event in decision.events] == ["Continued"]
-    assert "no state volumes" in decision.events[0].message

@@ -307,7 +307,12 @@ def test_a_job_that_is_scaled_beyond_its_data_is_warned_of_even_after_its_failur
     ("spec", "progress", "words"),
     [
         pytest.param(EPHEMERAL, {}, "no checkpoint volume", id="ephemeral"),
-        pytest.param({}, {"workers_with_state": 3}, "would reset that state", id="client state"),
+        pytest.param(
+            {"workers": {"stateVolume": False}},
+            {"workers_with_state": 3},
+            "without their client state",
+            id="client state",
+        ),
     ],
 )
 def test_a_job_is_not_stopped_if_that_loses_something(spec, progress, words):
@@ -347,9 +352,9 @@ def test_the_status_foretells_whether_a_continuation_is_accepted(spec, end, answ
 @pytest.mark.parametrize(
     ("workers", "with_state", "is_advised"),
     [
-        pytest.param({}, 3, False, id="state in the pods"),
-        pytest.param({}, 0, True, id="no state"),
-        pytest.param({"stateClaimTemplate": {"spec": {}}}, 3, True, id="new claims"),
+        pytest.param({"stateVolume": False}, 3, False, id="state in the pods"),
+        pytest.param({"stateVolume": False}, 0, True, id="no state"),
+        pytest.param({}, 3, True, id="new claims"),
         pytest.param({"stateClaimName": "state-{index}"}, 3, True, id="existing claims"),
     ],
 )
@@ -358,7 +363,7 @@ def test_resuming_is_not_advised_if_it_loses_the_client_state(end, workers, with
     run = Run(workers).train()
     run.end(end, workers_with_state=with_state)
     assert ("fedjob resume" in run.why()) is is_advised
-    assert ("workers.stateClaimTemplate" in run.why()) is not is_advised
+    assert ("workers.stateVolume: true" in run.why()) is not is_advised
 
 
 def test_a_job_whose_prefix_is_in_use_is_not_resumed():

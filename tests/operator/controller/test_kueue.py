@@ -139,28 +139,6 @@ def test_rejects_settings_that_would_not_be_honored(changes, labels, message):
     assert (job.pods, job.cluster.objects) == ([], {})
 
 
-@pytest.mark.parametrize("has_claims", [False, True])
-def test_client_state_that_a_preemption_would_reset_is_warned_of(has_claims):
-    job = admitted({"workers.stateClaimName": "state-{index}"} if has_claims else {})
-    assert "ClientStateAtRisk" not in str(job.settle().problems)
-    job.operator.receive(job.cluster.progress(workers_with_state=4))
-    expected = [] if has_claims else ["ClientStateAtRisk"]
-    assert [problem.reason for problem in job.settle().problems] == expected
-    assert [event.reason for event in job.operator.events if event.type == "Warning"] == expected
-
-
-@pytest.mark.parametrize("has_claims", [False, True])
-def test_long_rounds_without_volumes_are_warned_of_once_in_the_first(has_claims):
-    job = admitted({"workers.stateClaimName": "state-{index}"} if has_claims else {})
-    for seconds in (100, 400, 4000):
-        outlook = {"open_s": seconds, "done": 0.1, "left_s": None, "awaited": 0, "workers": []}
-        job.settle(60)
-        job.operator.receive(job.cluster.progress(outlook=outlook))
-        expected = ["TrainingAtRisk"] if seconds > 300 and not has_claims else []
-        assert [problem.reason for problem in job.settle().problems] == expected
-    assert [event.reason for event in job.operator.events if event.type == "Warning"] == expected
-
-
 @pytest.mark.parametrize("name", ["coordinator-1", "worker-2-1"])
 def test_the_startup_deadline_begins_when_the_gates_open(name):
     job = Queue({"startupDeadlineSeconds": 20}, SETTINGS)

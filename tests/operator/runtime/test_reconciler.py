@@ -283,6 +283,43 @@ def test_the_pods_of_a_large_job_are_created_in_several_reconciles(api):
 STATE = {"stateClaimTemplate": {"spec": {}}}
 
 
+@pytest.mark.parametrize(
+    ("answer", "claims"),
+    [
+        pytest.param(None, 2, id="a default class"),
+        pytest.param(ApiResponse(201, {"spec": {}}), 0, id="no default class"),
+        pytest.param(ApiResponse(403, {"message": "exceeded quota"}), 0, id="claims are forbidden"),
+    ],
+)
+def test_a_job_runs_without_volumes_that_it_has_not_asked_for_and_cannot_have(api, answer, claims):
+    api.job["spec"]["coordinator"] = {"checkpoint": {"url": "s3://bucket/run"}}
+    api.responses["dry-run", "mnist-0f3c5a7e-state"] = answer
+    reconcile(api)
+    # The job keeps what it has started with.
+    api.responses.clear()
+    reconcile(api, times=2)
+    assert api.pods() == ["mnist-coordinator-1", "mnist-worker-0-1", "mnist-worker-1-1"]
+    assert sum(name.endswith("-state") for _, name in api.objects) == claims
+
+
+@pytest.mark.parametrize(("mode", "is_free"), [("ReadWriteOnce", False), ("ReadOnlyMany", True)])
+def test_only_data_that_many_nodes_can_mount_lets_a_stranded_worker_move(api, mode, is_free):
+    api.job["spec"]["workers"]["data"] = [{"indexes": "0-1", "claimName": "a", "mountPath": "/a"}]
+    claim = {"metadata": {"name": "a"}, "spec": {"accessModes": [mode]}}
+    api.objects["PersistentVolumeClaim", "a"] = claim
+    reconcile(api)
+    refusal = {
+        "type": "PodScheduled",
+        "status": "False",
+        "message": "volume node affinity conflict",
+    }
+    api.objects["Pod", "mnist-worker-1-1"]["status"] = {"conditions": [refusal]}
+    reconcile(api)
+    message = parse_job(api.job).status.message
+    assert "it waits for its state claim mnist-worker-1-state" in message
+    assert ("its data is on the claim a" not in message) == is_free
+
+
 def test_no_pod_is_created_before_the_claim_that_it_mounts(api):
     api.job["spec"]["workers"] |= {"replicas": 100, **STATE}
     for _ in range(2):

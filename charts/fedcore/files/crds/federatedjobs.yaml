@@ -704,11 +704,14 @@ spec:
                       - message: subPath needs a volume to mount
                         rule: '!has(self.subPath) || has(self.mountPath)'
                     x-kubernetes-list-type: atomic
+                  stateVolume:
+                    description: 'Whether each worker gets a volume for the state that it needs when its pod is replaced (Kubernetes only). If unset, the job''s profile decides: by default, each training worker gets one, except in a simulation and with ``coordinator.checkpoint.ephemeral``.'
+                    type: boolean
                   stateClaimTemplate:
-                    description: 'PersistentVolumeClaim to create for each worker, for the state that its task keeps when the pod is replaced (Kubernetes only).
+                    description: 'PersistentVolumeClaim to create for each worker''s state, for example with another size (Kubernetes only). The job''s profile has defaults for it.
 
 
-                      It is kept when the job is scaled down, and is deleted with the job. The job''s profile may have defaults for it. Without a claim, the state is lost with the pod.'
+                      It is kept when the job is scaled down, and is deleted with the job.'
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
                   stateClaimName:
@@ -773,6 +776,8 @@ spec:
                 x-kubernetes-validations:
                 - message: set stateClaimName or stateClaimTemplate, not both
                   rule: '!(has(self.stateClaimName) && has(self.stateClaimTemplate))'
+                - message: 'with stateVolume: false, set neither stateClaimName nor stateClaimTemplate'
+                  rule: '!has(self.stateVolume) || self.stateVolume || !(has(self.stateClaimName) || has(self.stateClaimTemplate))'
                 - message: evaluators must not be greater than replicas, which includes them
                   rule: self.evaluators <= self.replicas
               profile:
@@ -1457,19 +1462,26 @@ spec:
                 type: object
                 properties:
                   stateVolumeSize:
-                    description: Size of each worker's state volume. If empty, workers have one only if the job asks.
+                    description: Size of each worker's state volume. If empty, the workers have none by default.
                     type: string
                     maxLength: 128
                   stateStorageClass:
                     description: StorageClass of these volumes. If empty, the cluster's default.
                     type: string
                     maxLength: 253
+                  stateVolumeOptional:
+                    description: Whether neither the job nor its profile has asked for these volumes. If so, workers that only evaluate have none, unless the job has ``privacy``.
+                    type: boolean
                   ttlSecondsAfterFinished:
                     description: Time after its end at which the job is deleted, unless its spec has one.
                     type: integer
                     minimum: 0
               reader:
                 description: Labels, placement and resources of the pod with which a client reads the claim, as JSON.
+                type: string
+                maxLength: 1048576
+              logReader:
+                description: The same for the logs on a worker's state volume. Unset if the workers have no volumes.
                 type: string
                 maxLength: 1048576
               startedFrom:
@@ -1768,6 +1780,25 @@ spec:
                           maxLength: 253
                       required: [reason, time]
                   required: [index]
+                x-kubernetes-list-type: atomic
+              movedWorkers:
+                description: Workers that have got a new state claim, because no node could mount their earlier one.
+                type: array
+                maxItems: 1000
+                items:
+                  description: A worker that has got a new state claim, because no node could mount its earlier one.
+                  type: object
+                  properties:
+                    index:
+                      description: Index of the worker.
+                      type: integer
+                      minimum: 0
+                      maximum: 999
+                    attempt:
+                      description: First attempt with the new claim, whose name ends with this number.
+                      type: integer
+                      minimum: 1
+                  required: [index, attempt]
                 x-kubernetes-list-type: atomic
               nodeFailures:
                 description: The last 16 nodes on which pods have failed, the latest last. New pods avoid them.
@@ -2454,6 +2485,9 @@ spec:
         - fieldPath: .spec.coordinator.checkpoint.ephemeral
           message: spec.coordinator.checkpoint.ephemeral is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.coordinator.checkpoint.ephemeral) == has(oldSelf.spec.coordinator.checkpoint.ephemeral) && (!has(self.spec.coordinator.checkpoint.ephemeral) || self.spec.coordinator.checkpoint.ephemeral == oldSelf.spec.coordinator.checkpoint.ephemeral))'
+        - fieldPath: .spec.workers.stateVolume
+          message: spec.workers.stateVolume is immutable once the job has started
+          rule: '!has(oldSelf.?status.startTime) || (has(self.spec.workers.stateVolume) == has(oldSelf.spec.workers.stateVolume) && (!has(self.spec.workers.stateVolume) || self.spec.workers.stateVolume == oldSelf.spec.workers.stateVolume))'
         - fieldPath: .spec.workers.stateClaimTemplate
           message: spec.workers.stateClaimTemplate is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.workers.stateClaimTemplate) == has(oldSelf.spec.workers.stateClaimTemplate) && (!has(self.spec.workers.stateClaimTemplate) || self.spec.workers.stateClaimTemplate == oldSelf.spec.workers.stateClaimTemplate))'

@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING
 
-from fedcore_operator.api.profiles import profile_name, with_profile
+from fedcore_operator.api.profile_defaults import with_profile
+from fedcore_operator.api.profiles import profile_name
 from fedcore_operator.controller.pending_pods import IMAGE_PULL_ERRORS
 from fedcore_operator.resources.preflight import preflight_manifests
 from fedcore_operator.runtime.installation_check.pod_states import PodState, pod_state
