@@ -10,6 +10,7 @@ from fedcore._util.process.log import log_event
 from fedcore._util.process.notes import leave_note
 from fedcore.metrics.classes import count_cases
 from fedcore.metrics.gain_interval import keep_evaluation
+from fedcore.metrics.placeholders import is_surely_undefined
 from fedcore.metrics.pooling import LOSS, ClientMetrics, own_value
 from fedcore.metrics.registry import KINDS
 from fedcore.metrics.statistic import MAX_NAME_CHARS, Statistic, is_name
@@ -30,10 +31,13 @@ def read_evaluation(
     several observations per sample, such as pixels.
     """
     all_statistics = getattr(evaluated, "statistics", {})
+    withheld = _find_wrong_metrics(evaluated)
+    for name, why in withheld.items():
+        _warn(name, why)
     statistics = {
         str(name): statistic
         for name, statistic in all_statistics.items()
-        if is_name(str(name)) and statistic.is_valid
+        if is_name(str(name)) and statistic.is_valid and str(name) not in withheld
     }
     independent = independent and getattr(evaluated, "independent", True)
     # A statistic is dependent if it has more observations than there are independent samples.
@@ -47,7 +51,8 @@ def read_evaluation(
 
     # Every entry that is not a valid statistic is read as a plain number, and may count as failed.
     candidates = {**evaluated.metrics, **all_statistics}
-    plain = {name: value for name, value in candidates.items() if str(name) not in statistics}
+    handled = {*statistics, *withheld}
+    plain = {name: value for name, value in candidates.items() if str(name) not in handled}
     result = _read_values(int(evaluated.samples), plain)
 
     metrics = dict(result.metrics)
@@ -66,21 +71,27 @@ def _has_more_observations(statistic: Statistic, samples: int) -> bool:
     return count_observations(statistic.entries, statistic.classes) > samples
 
 
-def find_miscounted(evaluated: Evaluated) -> dict[str, int]:
-    """Return the number of cases of each metric by class whose cases are not the samples.
-
-    A batch is then missing, or the rows of an image were taken for cases.
-    """
-    miscounted = {}
-    for name, statistic in getattr(evaluated, "statistics", {}).items():
+def _find_wrong_metrics(evaluated: Evaluated) -> dict[str, str]:
+    """Return the metrics that must not be published, each with the reason."""
+    statistics = getattr(evaluated, "statistics", {})
+    reasons = {}
+    for name, statistic in statistics.items():
         if not statistic.names:
             continue
+        # A batch may be missing, or the rows of an image may have been taken for cases. With their
+        # patients, the cases may be slices of the samples.
         cases = round(count_cases(statistic.entries, KINDS[statistic.kind].unit))
-        # With their patients, the cases may be slices of the samples.
         has_extra_cases = cases > evaluated.samples and not statistic.row_counts.rows
         if cases < evaluated.samples or has_extra_cases:
-            miscounted[str(name)] = cases
-    return miscounted
+            reasons[str(name)] = (
+                f"it has {cases} cases for {evaluated.samples} samples; add up all batches, give "
+                "the masks an axis of cases, and pass patients for slices"
+            )
+    for name, value in evaluated.metrics.items():
+        number = None if name in statistics else _to_number(value)
+        if number is not None and is_surely_undefined(str(name), number):
+            reasons[str(name)] = f"{number:g} stands for undefined, as on data without positives"
+    return reasons
 
 
 def read_training(trained: Trained) -> ClientMetrics:

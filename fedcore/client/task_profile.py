@@ -45,6 +45,8 @@ class TaskProfile:
     """Samples in a step; 1 if the task does not say."""
     relays_weights: bool = False
     """Whether the task only passes the weights on to another process, and never changes them."""
+    record_metrics: Annotated[list[str], Field(fail_fast=True)] | None = None
+    """The metrics that its ``evaluate_records`` may return; None if it does not say."""
     agreed: AgreedTexts = field(default_factory=dict)
     """See `fedcore.tasks.labels.Labels.values`."""
 
@@ -91,6 +93,7 @@ def read_profile(task: Any, *, trains: bool) -> TaskProfile:
         adds_proximal_term=getattr(task, "adds_proximal_term", False) is True,
         batch_size=_read_batch_size(task),
         relays_weights=getattr(task, "fedcore_relays_weights", False) is True,
+        record_metrics=getattr(task, "fedcore_record_metrics", None),
         agreed=task.fedcore_agreed() if hasattr(task, "fedcore_agreed") else {},
     )
 

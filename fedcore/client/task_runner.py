@@ -30,7 +30,7 @@ from fedcore.client.exit_status import (
     PublicCause,
     after_failure,
 )
-from fedcore.client.metrics import find_miscounted, read_evaluation, read_training
+from fedcore.client.metrics import read_evaluation, read_training
 from fedcore.client.partial_work import Cutoff
 from fedcore.client.state_dir import seed_secret
 from fedcore.client.task_profile import (
@@ -42,7 +42,7 @@ from fedcore.client.task_profile import (
 from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.pooling import ClientMetrics
 from fedcore.protocol.causes import Decline
-from fedcore.protocol.caveats import CaveatKind, CaveatList
+from fedcore.protocol.caveats import CaveatList
 from fedcore.protocol.conflicts import BALANCED, find_conflict
 from fedcore.protocol.fingerprints import named_hashes
 from fedcore.protocol.messages import MAX_REASON_CHARS, MAX_SAMPLES, Order, OrderKind, UpdateReport
@@ -425,11 +425,11 @@ class TaskRunner:
             return report
         with self._user_code("training"):
             training = read_training(trained)
-        # Warn if a task that has stopped early reports only the samples that it has seen.
+        # The weight of partial work is lowered already, so it must not count only the samples seen.
         abilities = self.abilities
         has_fewer_samples = not abilities.samples_unknown and training.samples < abilities.samples
         if report.fraction < 1 and has_fewer_samples:
-            self.caveats.add(CaveatKind.SAMPLES_UNDERCOUNTED)
+            training = training._replace(samples=abilities.samples)
         fields = report.model_dump(exclude_unset=True) | training.training_fields()
         return UpdateReport(**fields)
 
@@ -577,9 +577,6 @@ class TaskRunner:
     def _evaluate_task(self, weights: Weights, order: Order, version: int) -> ClientMetrics:  # noqa: ARG002 - for the subclass
         with self._user_code("evaluation"), self._seeded("evaluate", version, inputs=[weights]):
             evaluated = self._task.evaluate(weights)  # type: ignore[attr-defined]  # ordered only from tasks that have it
-            for name, cases in find_miscounted(evaluated).items():
-                counts = f"{name}: {cases} cases, {evaluated.samples} samples"
-                self.caveats.add(CaveatKind.MISCOUNTED_CASES, counts)
             return read_evaluation(
                 evaluated, self._worker_index, independent=self._has_independent_rows
             )

@@ -14,7 +14,7 @@ from fedcore.spec.indexes import format_indexes
 from fedcore.spec.main_metric import TEST_PREFIX
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
     from fedcore.engine.feature import Feature
     from fedcore.engine.membership import Worker
@@ -67,7 +67,7 @@ class _MetricNames:
 
 def summarize_evaluation(
     state: SharedState,
-    features: Iterable[Feature],
+    features: Sequence[Feature],
     version: int,
     validations: Mapping[int, ClientMetrics],
     tests: Mapping[int, ClientMetrics],
@@ -78,14 +78,20 @@ def summarize_evaluation(
     that only evaluate, by index.
     """
     names = _MetricNames(has_evaluators=bool(state.spec.workers.evaluators))
+    for feature in features:
+        validations = feature.screen_evaluations(validations)
+        tests = feature.screen_evaluations(tests)
 
     # 1. Pool the validations and the tests separately, each in the order of the workers' indexes,
     #    so that the result is reproducible. `combine` averages the workers' values and adds up
-    #    their statistics; `pool` then turns each statistic into a value.
+    #    their statistics; `pool` then turns each statistic into a value. A metric whose
+    #    classes differ between workers gets none, since their values measure different things.
+    mismatched_validations = find_mismatched(validations.values())
+    mismatched_tests = find_mismatched(tests.values())
     validation = combine(validations[index] for index in sorted(validations))
     test = combine(tests[index] for index in sorted(tests))
-    pooled_validation = validation.pool()
-    pooled_test = test.pool()
+    pooled_validation = validation.without(mismatched_validations).pool()
+    pooled_test = test.without(mismatched_tests).pool()
     server_metrics = names.rename_server_metrics(
         state.server_metrics, taken={*pooled_validation.values, *validation.failed}
     )
@@ -100,9 +106,7 @@ def summarize_evaluation(
         find_partial(validations.values(), pooled_validation.values, pooled_validation.pooled),
         find_partial(tests.values(), pooled_test.values, pooled_test.pooled),
     )
-    mismatched = names.merge_names(
-        find_mismatched(validations.values()), find_mismatched(tests.values())
-    )
+    mismatched = names.merge_names(mismatched_validations, mismatched_tests)
     noisy = []
     if state.has_noisy_metrics:
         noisy = names.merge_names(pooled_validation.values, test=())
@@ -121,6 +125,12 @@ def summarize_evaluation(
     )
     metric_indexes = {name: held for name, held in holders.items() if held != indexes}
 
+    # 5. Tell a model that fails everywhere from a fault in the data of some workers.
+    everywhere = _find_common_failures([*validations.values(), *tests.values()])
+    failed_everywhere = names.merge_names(
+        everywhere if validations else (), everywhere if tests else ()
+    )
+
     # Fields without content are None, which leaves them out of the event log.
     event = VersionEvaluated(
         version=version,
@@ -137,6 +147,7 @@ def summarize_evaluation(
         metric_samples=metric_samples or None,
         single_site=single_site or None,
         failed=names.merge_names(validation.failed, test.failed) or None,
+        failed_everywhere=failed_everywhere or None,
         mismatched=mismatched or None,
         noisy=noisy or None,
         pooled=names.merge_names(pooled_validation.pooled, pooled_test.pooled) or None,
@@ -147,6 +158,14 @@ def summarize_evaluation(
     )
     # Remember the evaluation in the state, and let the features add to the event.
     return note_evaluation(state, features, event)
+
+
+def _find_common_failures(evaluations: Sequence[ClientMetrics]) -> list[str]:
+    """Return the metrics that are known to have failed at every client."""
+    # A process that simulates several clients reports a failure if any of them has one.
+    if not evaluations or any(evaluation.clients > 1 for evaluation in evaluations):
+        return []
+    return sorted(set.intersection(*(set(evaluation.failed) for evaluation in evaluations)))
 
 
 def _find_holders(

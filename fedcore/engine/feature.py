@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from fedcore.engine.membership import Worker
     from fedcore.engine.round import Round
     from fedcore.engine.state import EndRequest, SharedState
+    from fedcore.metrics.pooling import ClientMetrics
     from fedcore.protocol.events import VersionEvaluated
     from fedcore.protocol.messages import Hello, Order, OrderKind, ReportContent, Welcome
     from fedcore.protocol.sums import TotalReply, TotalRequest
@@ -116,6 +117,15 @@ class Feature:
         """Observe the checkpoint entries of a new global model, once it is on disk."""
 
     # -- evaluations and the end -------------------------------------------------------------------
+
+    def screen_evaluations(
+        self, evaluations: Mapping[int, ClientMetrics]
+    ) -> Mapping[int, ClientMetrics]:
+        """Return the workers' evaluations, by index, without the values that must not be pooled.
+
+        It is called for the workers that train, and then for those that only evaluate.
+        """
+        return evaluations
 
     def on_evaluated(self, event: VersionEvaluated) -> VersionEvaluated:
         """Handle the evaluation of a global model, and return the event, extended if need be.

@@ -21,7 +21,13 @@ from typing import TYPE_CHECKING
 from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.patients import add_rows
 from fedcore.metrics.registry import KINDS, add_up
-from fedcore.metrics.statistic import MAX_NAME_CHARS, PatientSums, Statistic, is_name
+from fedcore.metrics.statistic import (
+    MAX_NAME_CHARS,
+    PatientSums,
+    Statistic,
+    is_name,
+    name_assumption,
+)
 from fedcore.protocol.interval_types import NoInterval
 from fedcore.protocol.messages import MAX_SUM_NAME_CHARS
 
@@ -138,7 +144,10 @@ def class_results(statistic: Statistic) -> list[ClassResult]:
         blocks = read_blocks(statistic.entries, statistic.classes, kind)
         for name, block in zip(statistic.names, blocks, strict=True):
             result = kind.layout.result(name, block)
-            changes: dict[str, object] = {"partial": WITHHELD in block}
+            changes: dict[str, object] = {
+                "partial": WITHHELD in block,
+                "interval": name_assumption(result.interval, statistic.row_counts),
+            }
             if statistic.dependent:
                 changes["interval"] = NoInterval.DEPENDENT
             results.append(result.model_copy(update=changes))

@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from numpy.typing import ArrayLike, NDArray
 
 IGNORED_LABEL = -100
+_SURE_LABELS = 8
+"""So many one-hot labels are no coincidence."""
 
 
 class LabelDecisions(NamedTuple):
@@ -80,6 +82,11 @@ def _flatten_predictions(truth: NDArray[Any], predicted: NDArray[Any]) -> NDArra
                 f"targets of shape {label_shape} are one-hot or multilabel; pass class labels, or "
                 "one column at a time"
             )
+        if _has_one_hot_axis(truth, scores):
+            raise MetricInputError(
+                f"targets of shape {label_shape} are one-hot; pass class labels, as from argmax, "
+                "or for dice, name the channels"
+            )
         return scores.reshape(-1)
 
     # The classes are on the second axis, as for PyTorch's losses.
@@ -93,6 +100,31 @@ def _flatten_predictions(truth: NDArray[Any], predicted: NDArray[Any]) -> NDArra
         return scores.reshape(-1)
 
     raise shape_mismatch(truth, predicted)
+
+
+def _has_one_hot_axis(truth: NDArray[Any], predicted: NDArray[Any]) -> bool:
+    """Return whether targets and predictions of the same shape surely have an axis of classes."""
+    if truth.ndim < 2 or truth.shape != predicted.shape:
+        return False
+    for axis in {1, truth.ndim - 1}:
+        classes = truth.shape[axis]
+        # In a mask of an image, a thin line can have one pixel in each column.
+        pixels = truth[0].size // classes if truth.size else 0
+        may_be_an_image = truth.ndim == 3 and pixels * 2 > classes > pixels / 2
+        if may_be_an_image or not _is_one_hot(truth, axis):
+            continue
+        # A few labels can be one-hot by chance, but hardly their predictions too.
+        labels = truth.size // classes
+        if labels >= _SURE_LABELS or (labels > 1 and _is_one_hot(predicted, axis)):
+            return True
+    return False
+
+
+def _is_one_hot(values: NDArray[Any], axis: int) -> bool:
+    """Return whether values of any dtype are one 1 among zeros, everywhere along an axis."""
+    if values.shape[axis] < 2 or np.count_nonzero(values) * values.shape[axis] != values.size:
+        return False
+    return bool(((values == 1).sum(axis) == 1).all())
 
 
 def _drop_single_channel(array: NDArray[Any]) -> NDArray[Any]:

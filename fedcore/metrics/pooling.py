@@ -89,6 +89,15 @@ class ClientMetrics(NamedTuple):
         samples = (self.metric_samples or {}).get(name, self.samples)
         return min(samples, self.samples)
 
+    def without(self, names: Collection[str]) -> ClientMetrics:
+        """Return the metrics as if these had not been measured."""
+        return self._replace(
+            metrics={name: value for name, value in self.metrics.items() if name not in names},
+            statistics={
+                name: text for name, text in (self.statistics or {}).items() if name not in names
+            },
+        )
+
     def evaluation_fields(self) -> dict[str, Any]:
         """Return the fields of a report that has this evaluation."""
         return {

@@ -191,7 +191,7 @@ class Statistic:
         # A kind that keeps sums by patient allows for their rows itself.
         entries = self.entries if kind.of_patient else self._as_independent_rows()
         try:
-            return kind.interval(entries, self.classes)
+            return name_assumption(kind.interval(entries, self.classes), self.row_counts)
         except (ArithmeticError, ValueError):
             return NoInterval.TOO_FEW
 
@@ -475,3 +475,15 @@ def reveals_scores(text: str) -> bool:
 def _kind_in(text: str) -> StatisticKind | None:
     name, _, _ = text.partition("/")
     return KINDS.get(name)
+
+
+def name_assumption(interval: Uncertainty, row_counts: RowCounts) -> Uncertainty:
+    """Return an interval whose method is "by patient" exactly if the rows' patients are known."""
+    if isinstance(interval, NoInterval):
+        return interval
+    if row_counts.rows:
+        return interval.model_copy(update={"method": "by patient"})
+    if interval.assumes_independent_rows:
+        return interval
+    # The formula has taken each row for a patient.
+    return interval.model_copy(update={"method": "Student's t"})

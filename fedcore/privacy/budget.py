@@ -276,7 +276,7 @@ class PrivacyBudget:
         """Log each metric that the job asks for, but that was not released."""
         for name in {metric.name for metric in self._plan.metrics} - released.keys():
             if name not in values:
-                why = "the task does not compute it"
+                why = "the task has no value of it for single records"
             elif name == ROC_AUC:
                 continue  # it is released as a histogram, under other names
             else:

@@ -22,7 +22,7 @@ from fedcore.protocol.messages import BUDGET_SPENT, UpdateReport
 from fedcore.tasks.errors import NotPrivateError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     from numpy.typing import NDArray
 
@@ -80,6 +80,8 @@ class PrivateTaskRunner(TaskRunner):
                     "privacy.metrics needs the metrics of each record; use PrivateTorchTask, or "
                     "add evaluate_records()"
                 )
+            if self._eval_records and profile.record_metrics is not None:
+                _check_metrics([metric.name for metric in plan.metrics], profile.record_metrics)
             if plan.unit == "patient":
                 patients = self._patient_indexes("patients", profile.samples)
                 if self._eval_records:
@@ -173,6 +175,17 @@ class PrivateTaskRunner(TaskRunner):
                         "(eval_samples, 2) for roc_auc"
                     )
             return values
+
+
+def _check_metrics(wanted: Sequence[str], available: Sequence[str]) -> None:
+    """Raise `NotPrivateError` if the job would spend budget on a metric that the task lacks."""
+    for name in wanted:
+        if name not in available:
+            raise NotPrivateError(
+                f"privacy.metrics lists {name}, of which the task has no private form; list only "
+                "roc_auc and means over records, such as loss and accuracy, and pass these to the "
+                "task as metrics"
+            )
 
 
 def budget_options(options: WorkerOptions) -> BudgetOptions:

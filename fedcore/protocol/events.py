@@ -643,6 +643,7 @@ class VersionEvaluated(Event):
             "test_samples",
             "metric_samples",
             "failed",
+            "failed_everywhere",
             "pooled",
             "noisy",
             "server",
@@ -693,6 +694,8 @@ class VersionEvaluated(Event):
     results that the sites get."""
     failed: list[str] | None = None
     """Names of the metrics that have no value, because they were NaN or infinite at some worker."""
+    failed_everywhere: list[str] | None = None
+    """Those of them that are known to have been so at every worker."""
     pooled: list[str] | None = None
     """Names of the metrics that were computed once from the statistics of all samples."""
     mismatched: list[str] | None = None

@@ -31,6 +31,11 @@ class ConfidenceInterval(BaseModel):
     high: FiniteFloat
     method: IntervalMethod
 
+    @property
+    def assumes_independent_rows(self) -> bool:
+        """Whether it is too narrow if a person has several rows."""
+        return self.method != "by patient"
+
 
 class NoInterval(StrEnum):
     """Why a value has no valid interval."""

@@ -27,10 +27,19 @@ def with_interval(value: float, interval: Uncertainty | None) -> str:
     return f"{metric_value(value)} ({limits(interval)})"
 
 
+def state_assumption(intervals: Iterable[Uncertainty | None]) -> str:
+    """Return what to add to the label of these intervals if any takes its rows as independent."""
+    assumes_independence = any(
+        isinstance(interval, ConfidenceInterval) and interval.assumes_independent_rows
+        for interval in intervals
+    )
+    return ", assuming independent rows" if assumes_independence else ""
+
+
 def name_method(interval: Uncertainty | None) -> str:
     """Return the method of an interval, or why there is none."""
     if isinstance(interval, ConfidenceInterval):
-        return interval.method
+        return interval.method + state_assumption([interval])
     return f"none: {interval or NoInterval.ONLY_VALUE}"
 
 
@@ -43,7 +52,7 @@ def describe_intervals(intervals: Iterable[tuple[str, Uncertainty | None]]) -> s
     names_by_reason: dict[str, list[str]] = {}
     for name, interval in intervals:
         if isinstance(interval, ConfidenceInterval):
-            names_by_method.setdefault(interval.method, []).append(name)
+            names_by_method.setdefault(name_method(interval), []).append(name)
         else:
             # In place of an interval, there is either the reason why it is missing, or None.
             names_by_reason.setdefault(interval or NoInterval.ONLY_VALUE, []).append(name)

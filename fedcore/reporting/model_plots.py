@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from fedcore._util.text import first_names, metric_value
 from fedcore.protocol.interval_types import ConfidenceInterval
-from fedcore.reporting.interval_formatting import limits
+from fedcore.reporting.interval_formatting import limits, state_assumption
 from fedcore.reporting.results_by_site import COMPARISON_TITLE, site_results
 from fedcore.reporting.shared_phrases import is_test_metric
 from fedcore.spec.main_metric import TEST_PREFIX, main_first
@@ -134,7 +134,7 @@ def _learning_curves(history: RunHistory) -> Iterator[tuple[str, LearningCurve]]
     for title in list(lines)[:_MAX_CURVES]:
         caption = f"{title} {', and '.join(sources[title])}."
         if title in bands:
-            caption += " Shaded: 95% confidence interval."
+            caption += " Shaded: 95% confidence interval, assuming independent rows or patients."
         curve = LearningCurve(
             title, caption, lines[title], history.best_round, bands.get(title, {})
         )
@@ -168,9 +168,9 @@ def _value_in_parentheses(event: VersionEvaluated, metric: str) -> str:
     if metric not in event.metrics:
         return ""
     text = f"{metric} {metric_value(event.metrics[metric])}"
-    interval = limits((event.intervals or {}).get(metric))
-    if interval:
-        text += f", 95% CI {interval}"
+    interval = (event.intervals or {}).get(metric)
+    if limits(interval):
+        text += f", 95% CI {limits(interval)}{state_assumption([interval])}"
     return f" ({text})"
 
 
@@ -200,7 +200,10 @@ def _site_gains(history: RunHistory) -> Iterator[tuple[str, SiteGains]]:
 
     caption = f"{results.metric} of each model on each site's validation data."
     if intervals:
-        caption += " Lines: 95% confidence intervals. They can overlap even if a gain is real."
+        caption += (
+            f" Lines: 95% confidence intervals{state_assumption(intervals.values())}. They can "
+            "overlap even if a gain is real."
+        )
     hidden = [site for site in results.sites if site not in values]
     if hidden:
         caption += f" Not shown: {first_names(hidden, 5)}."

@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count, first_names, printable
+from fedcore.metrics.placeholders import needs_positives
 from fedcore.metrics.pooling import POOR_RESOLUTION
 from fedcore.protocol.reasons import EndReason
 from fedcore.runs.caveat_sentences import describe_worker_caveats
@@ -201,16 +202,20 @@ def _about_sites(summary: RunSummary) -> Iterator[str]:
 
 
 def _about_undefined_metrics(summary: RunSummary) -> Iterator[str]:
-    # Metrics that concern the same workers share a sentence.
-    by_workers: dict[tuple[str, ...], list[str]] = {}
+    # Metrics that concern the same workers, and were treated alike, share a sentence.
+    groups: dict[tuple[tuple[str, ...], bool], list[str]] = {}
     for name, affected in summary.metrics_undefined.items():
-        by_workers.setdefault(tuple(affected), []).append(name)
-    for workers, names in by_workers.items():
+        is_left_out = needs_positives(name) and name in summary.metrics_partial
+        groups.setdefault((tuple(affected), is_left_out), []).append(name)
+    for (workers, is_left_out), names in groups.items():
+        effect = "distorts the mean of the sites"
+        if is_left_out:
+            effect = "is left out of the mean, although the model may really find nothing there"
         yield printable(
             f"{first_names(names, _MAX_METRICS)} stayed at 0 or -1 at "
             f"{first_names(list(workers), _MAX_NAMES)}; such a value is probably undefined, as on "
-            "data with no positives, and distorts the mean of the sites; return a pooled metric of "
-            "fedcore.metrics from evaluate, which fedcore.federate takes too"
+            f"data with no positives, and {effect}; return a pooled metric of fedcore.metrics from "
+            "evaluate, which fedcore.federate takes too"
         )
 
 

@@ -1,7 +1,7 @@
 """Notice a plain number that probably stands for "undefined" at some worker.
 
-Without positives, torchmetrics and MONAI return 0 for an AUC or a Dice score, and COCO returns -1
-for an mAP. The mean of the workers' values takes these at face value.
+The engine leaves such a worker out of the mean if it knows the metric by its name
+(`fedcore.engine.features.sites_without_positives`). For other names, this is only a suspicion.
 
 Only the values that the event log already has for each worker are used. So this reveals nothing,
 and finds nothing under masks.
@@ -9,26 +9,16 @@ and finds nothing under masks.
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+from fedcore.metrics.placeholders import PLACEHOLDERS, is_always_defined, needs_positives
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
     from fedcore.protocol.events import VersionEvaluated
-
-_PLACEHOLDERS = (0, -1)
-_NEEDS_POSITIVES = re.compile(
-    r"\b(auc|auroc|auprc|m?ap|m?ar|dice|dsc|m?iou|jaccard|f|precision|recall|sensitivity|"
-    r"specificity|hd|hausdorff)\b"
-)
-"""Words in the names of metrics that are known to be undefined without some class."""
-_MAY_BE_ZERO = re.compile(
-    r"\b(loss|errors?|mae|r?mse|count|n|num|number|positives?|negatives?|[tf][pn]r?)\b|^acc(uracy)?$"
-)
-"""The same for losses, errors, counters and the accuracy, which are defined on any data."""
 
 
 @dataclass(slots=True)
@@ -78,33 +68,26 @@ class UndefinedMetrics:
 
 def _find_workers(name: str, histories: Mapping[str, _History]) -> list[str]:
     """Return the workers whose value of a metric is probably a placeholder."""
-    words = _split_into_words(name)
-    if _MAY_BE_ZERO.search(words):
+    if is_always_defined(name):
         return []
 
     # If no worker has a real value, the model has probably learned nothing.
-    real_values = [entry.value for entry in histories.values() if entry.value not in _PLACEHOLDERS]
+    real_values = [entry.value for entry in histories.values() if entry.value not in PLACEHOLDERS]
     if not real_values:
         return []
 
     stuck = [
         worker
         for worker, history in sorted(histories.items())
-        if history.is_constant and history.value in _PLACEHOLDERS
+        if history.is_constant and history.value in PLACEHOLDERS
     ]
-    if _NEEDS_POSITIVES.search(words):
+    if needs_positives(name):
         return stuck
 
     # Any other metric needs more evidence: it is no counter, and the value was not seen only once.
     if _are_whole(real_values):
         return []
     return [worker for worker in stuck if histories[worker].has_several_versions]
-
-
-def _split_into_words(name: str) -> str:
-    """Return ``val mean dice`` for ``val_MeanDice``, and ``map`` for ``mAP50``."""
-    words = re.findall(r"[A-Z][a-z]+|m?[A-Z]+(?![a-z])|[a-z]+", name.replace("IoU", "IOU"))
-    return " ".join(words).lower()
 
 
 def _are_whole(values: Collection[float]) -> bool:

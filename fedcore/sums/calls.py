@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import sys
+import traceback
 from collections.abc import Mapping
 from functools import cache
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import numpy as np
 
 from fedcore.integrations.scripts.script_side import link
+from fedcore.tasks.code_digest import may_import
 from fedcore.tasks.context import current_context
-from fedcore.tasks.errors import TaskRefusedError
+from fedcore.tasks.errors import TaskRefusedError, locate_frame
 from fedcore.tasks.seeds import export_seed
 from fedcore.tasks.sums import Sums, SumThreshold
 
@@ -68,15 +71,27 @@ def sum_across_sites(name: str, values: _Values) -> _Values:
         return values
     if name in sums.names:
         raise TaskRefusedError(f"the sum {name!r} is made twice; give each call its own name")
-    if "opacus" in sys.modules:
+    if _may_use_opacus():
         raise TaskRefusedError(
-            f"the sum {name!r} would get no noise from Opacus; use public values instead"
+            f"the sum {name!r} would get no noise from Opacus, which this code imports; use "
+            "public values instead, or remove the import"
         )
     sums.names.add(name)
 
     totals = sums.add_up(name, [_to_array(name, part) for part in parts])
     results = [_convert_like(name, part, total) for part, total in zip(parts, totals, strict=True)]
     return cast("_Values", tuple(results) if isinstance(values, tuple) else results[0])
+
+
+def _may_use_opacus() -> bool:
+    """Return whether the calling code imports Opacus, even if only after the sum has left."""
+    if "opacus" in sys.modules:
+        return True
+    caller = locate_frame(traceback.extract_stack())
+    files = set() if caller is None else {caller.filename}
+    if link.process.job is not None:
+        files.add(link.process.job.argv[0])
+    return any(may_import(Path(file), "opacus") for file in files)
 
 
 def _refuse_labels(name: str, value: object) -> None:

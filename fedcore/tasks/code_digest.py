@@ -130,6 +130,25 @@ def hash_imported_code(source: bytes, search_dir: Path | None) -> dict[str, str]
     return digests
 
 
+def may_import(file: Path, package: str) -> bool:
+    """Return whether a Python file, or a module that it imports from its folder, imports a package.
+
+    An import counts wherever it stands, even in a branch that is never taken.
+    """
+    pending = [file]
+    seen = set()
+    while pending:
+        current = pending.pop()
+        if current in seen or not current.is_file():
+            continue
+        seen.add(current)
+        for module in _imports(current.read_bytes()):
+            if module.partition("/")[0] == package:
+                return True
+            pending += [file.parent / f"{module}.py", file.parent / module / "__init__.py"]
+    return False
+
+
 class _ProjectModules:
     """Finds the files of a project's modules.
 

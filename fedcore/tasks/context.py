@@ -23,6 +23,10 @@ if TYPE_CHECKING:
 
 
 HOW_TO_GIVE_DATA = "pass --data PATH, or on a cluster, mount it with spec.workers.data"
+UNTRAINED_PERSONAL_LAYERS = (
+    "the model has personal layers, which a worker that only evaluates has never trained; use the "
+    "metrics of the workers that train, or share all layers"
+)
 
 
 def temporary_state_dir() -> Path:

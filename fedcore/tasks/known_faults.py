@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from packaging.version import Version
 
+from fedcore.tasks.errors import TaskRefusedError
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
@@ -22,13 +24,13 @@ class KnownFault(NamedTuple):
 
     library: str
     versions: str
-    """Those in which it was seen. Others get the warning too, unless `affects` exempts them."""
+    """Those in which it was seen. Others are refused too, unless `affects` exempts them."""
     affects: Callable[[Any], bool]
     problem: str
     remedy: str
 
     @property
-    def warning(self) -> str:
+    def description(self) -> str:
         """The sentence for the user."""
         return f"{self.library} ({self.versions}) {self.problem}; {self.remedy}"
 
@@ -100,23 +102,29 @@ KNOWN_FAULTS = (
 )
 
 
-def warn_of_faults(library: str, objects: Iterable[object]) -> list[str]:
-    """Return a warning for each fault of a library that affects any of the objects that it uses."""
+def find_faults(library: str, objects: Iterable[object]) -> list[str]:
+    """Describe each fault of a library that affects any of the objects that it uses."""
     used = list(objects)
     return [
-        fault.warning
+        fault.description
         for fault in KNOWN_FAULTS
         if fault.library == library and any(map(fault.affects, used))
     ]
 
 
-def warn_of_faulty_metrics() -> list[str]:
-    """Return a warning for each faulty metric of torchmetrics that exists in this process.
+def refuse_faults(library: str, objects: Iterable[object]) -> None:
+    """Raise `TaskRefusedError` if a fault of a library affects any of the objects that it uses."""
+    faults = find_faults(library, objects)
+    if faults:
+        raise TaskRefusedError(". ".join(faults))
+
+
+def refuse_faulty_metrics() -> None:
+    """Raise `TaskRefusedError` if a faulty metric of torchmetrics exists in this process.
 
     Users keep their metrics in places that FedCore is not told of, so all objects are searched.
     """
     # Only this package has such metrics, and torchmetrics does not import it by itself.
-    if "torchmetrics.segmentation" not in sys.modules:
-        return []
-    one_of_each_class = {type(value): value for value in gc.get_objects()}
-    return warn_of_faults("torchmetrics", one_of_each_class.values())
+    if "torchmetrics.segmentation" in sys.modules:
+        one_of_each_class = {type(value): value for value in gc.get_objects()}
+        refuse_faults("torchmetrics", one_of_each_class.values())

@@ -108,11 +108,9 @@ def test_progress_in_another_unit_is_refused(tmp_path, reports, planned):
         train(tmp_path, Miscounting(), planned)
 
 
-@pytest.mark.parametrize(
-    ("samples", "planned", "warnings"), [(4, 0.25, 1), (4, 1, 0), (1, 0.25, 0)]
-)
-def test_partial_work_with_a_lower_weight_is_warned_of(tmp_path, samples, planned, warnings):
+@pytest.mark.parametrize(("samples", "planned", "counted"), [(4, 0.25, 4), (4, 1, 1), (1, 0.25, 1)])
+def test_partial_work_counts_all_samples(tmp_path, samples, planned, counted):
     task = Counting()
     task.samples = lambda: samples
     report, _ = answer(tmp_path, task, planned)
-    assert [caveat.kind for caveat in report.caveats] == warnings * ["samples_undercounted"]
+    assert report.samples == counted

@@ -60,6 +60,28 @@ def test_a_job_that_diverges_fails_and_keeps_its_model(tmp_path, task, options, 
     assert describe_caveats(summary) == []
 
 
+class Overflowing(Validated):
+    def __init__(self, context):
+        super().__init__(context)
+        self.overflows = str(context.index) in context.parameters["overflowing"]
+
+    def evaluate(self, weights):
+        is_trained = weights["w"].item() != 1
+        return Evaluated(10, {"loss": math.inf if is_trained and self.overflows else 1.0})
+
+
+@pytest.mark.parametrize("options", [{}, {"security.secureAggregation.mode": "required"}])
+@pytest.mark.parametrize(("workers", "reason"), [("0 1 2", "Diverged"), ("1", "Completed")])
+def test_a_loss_that_is_not_finite_counts_only_at_all_workers(tmp_path, options, workers, reason):
+    spec = {
+        "rounds": 1,
+        "workers.replicas": 3,
+        "task.entrypoint": f"{__name__}:Overflowing",
+        "task.parameters": {"rate": "0.1", "overflowing": workers},
+    }
+    assert run_job(Scenario(0, spec | options, Faults()), tmp_path).summary["reason"] == reason
+
+
 def measure(version, values, samples=100):
     finite = {name: value for name, value in values.items() if math.isfinite(value)}
     failed = sorted(values.keys() - finite.keys())

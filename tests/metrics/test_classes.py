@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fedcore import metrics
-from fedcore.client.metrics import find_miscounted, read_evaluation
+from fedcore.client.metrics import read_evaluation
 from fedcore.metrics.classes import class_results, withhold_rare_classes
 from fedcore.metrics.gain_interval import keeping_samples, paired_difference
 from fedcore.metrics.pooling import ClientMetrics, combine, find_problem
@@ -117,10 +117,11 @@ def test_sites_that_number_their_classes_differently_are_not_added():
     [(12, None, []), (24, None, ["dice"]), (3, None, ["dice"]), (3, np.arange(12) // 4, [])],
     ids=["all", "the last batch", "rows of an image", "slices of known patients"],
 )
-def test_cases_that_are_not_the_samples_are_noticed(samples, patients, miscounted):
+def test_a_metric_whose_cases_are_not_the_samples_is_withheld(samples, patients, miscounted):
     statistic = metrics.by_class(np.ones((12, 1)), ["a"], patients=patients)
     evaluated = Evaluated(samples, {"dice": statistic, "loss": metrics.mean([1.0])})
-    assert list(find_miscounted(evaluated)) == miscounted
+    result = read_evaluation(evaluated)
+    assert {*result.metrics, *result.statistics, *result.failed} == {"dice", "loss"} - {*miscounted}
 
 
 def test_infinite_values_are_counted_and_choose_no_model():

@@ -10,8 +10,10 @@ from sklearn.calibration import calibration_curve
 
 from fedcore import metrics
 from fedcore.metrics import MetricInputError, Statistic
+from fedcore.metrics.classes import class_results
 from fedcore.metrics.pooling import ClientMetrics, combine, find_problem
 from fedcore.protocol.messages import UpdateReport
+from fedcore.reporting.interval_formatting import describe_intervals
 from support import scored_task
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario
@@ -196,6 +198,47 @@ def test_classes_along_either_axis_and_ignored_labels():
 def test_ambiguous_input_is_refused(call, message):
     with pytest.raises(MetricInputError, match=message):
         call()
+
+
+@pytest.mark.parametrize(
+    ("shape", "axis"),
+    [((2,), 1), ((100,), 1), ((4, 40), 1), ((4, 40), -1), ((2, 8, 8), 1), ((2, 8, 8), -1)],
+)
+@pytest.mark.parametrize("dtype", [int, bool, np.float32])
+def test_one_hot_targets_are_refused(shape, axis, dtype):
+    labels = np.random.default_rng(0).integers(3, size=shape)
+    truth, wrong = (np.moveaxis(np.eye(3)[one], -1, axis) for one in (labels, (labels + 1) % 3))
+    with pytest.raises(MetricInputError, match="one-hot"):
+        metrics.accuracy(truth.astype(int), wrong.astype(dtype), from_logits=False)
+    if len(shape) > 1:
+        with pytest.raises(MetricInputError, match="one-hot"):
+            metrics.dice(truth, wrong.astype(dtype), labels={1: "tumor"})
+
+
+@pytest.mark.parametrize(
+    "mask",
+    [
+        pytest.param(np.eye(16, dtype=int)[None], id="a thin line"),
+        pytest.param(np.array([[0, 1, 0, 0]]), id="one tag in one text"),
+    ],
+)
+def test_labels_that_are_one_hot_by_chance_are_taken(mask):
+    assert metrics.accuracy(mask, mask).value() == 1
+
+
+@pytest.mark.parametrize("patients", [None, np.arange(60) // 2])
+def test_an_interval_says_whether_it_assumes_independent_rows(patients):
+    values = np.arange(60) % 3 > 0
+    by_class = metrics.by_class(values[:, None] / 2, ["a"], patients=patients)
+    intervals = [
+        metrics.accuracy(values, np.ones(60, bool), patients=patients).interval(),
+        by_class.interval(),
+        class_results(by_class)[0].interval,
+    ]
+    for interval in intervals:
+        label = describe_intervals([("metric", interval)])
+        assert label.startswith("95% confidence intervals")
+        assert ("assuming independent rows" in label) == (patients is None)
 
 
 def test_undefined_values():

@@ -593,9 +593,13 @@ class Client:
         )
         result = self.task.train(deepcopy(base), work)
         weights = {name: rounded(result.weights[name], base[name]) for name in base}
+        # Partial work counts all samples, whatever the task says.
+        samples = result.samples
+        if epochs < job.epochs:
+            samples = max(samples, self.task.samples())
         given = {} if job.private else {"loss": result.loss, **result.metrics}
         loss = {
-            name: Measure(result.samples, value)
+            name: Measure(samples, value)
             for name, value in given.items()
             if value is not None and math.isfinite(value)
         }
@@ -603,7 +607,7 @@ class Client:
             self.index,
             round_number,
             weights,
-            self.samples if job.private else result.samples,
+            self.samples if job.private else samples,
             loss,
             self.context.state,
         )

@@ -10,8 +10,6 @@ from torch import nn
 from torch.nn import functional
 
 from fedcore.protocol.seeds import init_seed, task_seed
-from fedcore.reporting.views.final_message import final_lines
-from fedcore.runs.summary import RunSummary
 from fedcore.tasks import TorchTask, Work, to_state
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario
@@ -149,7 +147,7 @@ def personal_task(context):
     )
 
 
-def test_an_evaluator_warns_that_its_personal_layers_are_untrained(tmp_path, capsys):
+def test_an_evaluator_reports_no_metrics_of_untrained_personal_layers(tmp_path, capsys):
     options = {
         "task.entrypoint": f"{__name__}:personal_task",
         "workers.evaluators": 1,
@@ -157,8 +155,5 @@ def test_an_evaluator_warns_that_its_personal_layers_are_untrained(tmp_path, cap
         "evaluation.baselines": False,
     }
     summary = run_job(Scenario(0, JOB | options, Faults()), tmp_path).summary
-    log = capsys.readouterr().err.splitlines()
-    assert any("personal_untrained" in line and "3.weight" in line for line in log)
-    assert "worker-2 evaluated with untrained personal layers" in "".join(
-        final_lines(RunSummary.from_json(summary), [])
-    )
+    assert "the model has personal layers" in capsys.readouterr().err
+    assert not [name for name in summary["metrics"] if name.startswith("test_")]

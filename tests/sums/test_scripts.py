@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from fedcore.integrations.scripts.export.run import export_script
+from fedcore.integrations.scripts.worker_side.task import load_script
 from fedcore.spec import Spec
 from fedcore.tasks import Context, Work
 from fedcore.tasks.errors import TaskRefusedError
@@ -122,3 +123,14 @@ class task:
 
     def train(self, weights, work): ...
 """
+
+
+@pytest.mark.parametrize("line", ["from opacus import PrivacyEngine", "import private"])
+def test_no_sum_leaves_a_script_that_imports_opacus_further_down(tmp_path, line):
+    (tmp_path / "private.py").write_text("def make():\n    import opacus.accountants")
+    (tmp_path / "train.py").write_text(SCRIPT.format(values="7", in_loop=line))
+    sent = []
+    context = Context(0, 1, 0, sums=Sums(lambda _, parts: sent.append(parts) or parts))
+    with pytest.raises(TaskRefusedError, match="no noise from Opacus"):
+        load_script("train.py", tmp_path)(context)
+    assert not sent

@@ -1,13 +1,13 @@
-"""Faulty metrics of torchmetrics get a warning, for as long as they are faulty."""
+"""Faulty metrics of torchmetrics are refused, for as long as they are faulty."""
 
 import gc
+from contextlib import nullcontext
 
 import pytest
 
-from fedcore.protocol.caveats import CaveatKind
 from fedcore.tasks import Context
 from fedcore.tasks.context import creating_task
-from support.caveats import workers_by_kind
+from fedcore.tasks.errors import TaskRefusedError
 
 pytest.importorskip("torch")
 
@@ -48,12 +48,10 @@ def test_the_generalized_dice_score_changes_with_the_order_of_a_batch():
 
 @pytest.mark.parametrize("is_in_function", [False, True])
 @pytest.mark.parametrize("name", METRICS)
-def test_a_torch_task_warns_once(name, is_in_function):
+def test_a_torch_task_is_refused(name, is_in_function):
     metric = getattr(segmentation, name)(2, input_format="index")
     masks = torch.eye(4, dtype=torch.long).expand(3, 4, 4)
-    lines = []
-    context = Context(0, 1, 0, log=lines.append)
-    with creating_task(context):
+    with creating_task(Context(0, 1, 0)):
         task = TorchTask(
             module=torch.nn.Identity,
             optimizer=None,
@@ -62,10 +60,8 @@ def test_a_torch_task_warns_once(name, is_in_function):
             eval_data=(masks, masks),
             metrics=(lambda *pair: {"score": metric(*pair)}) if is_in_function else {"a": metric},
         )
-    for _ in range(2):
+    with pytest.raises(TaskRefusedError, match=name) if METRICS[name] else nullcontext():
         task.evaluate({})
-    assert (CaveatKind.KNOWN_FAULT in context.caveats.kinds) == METRICS[name]
-    assert [name in line for line in lines] == [True] * METRICS[name]
 
 
 IMPORT = "from torchmetrics import segmentation\n"
@@ -84,13 +80,12 @@ options["evaluate"] = evaluate
     [
         pytest.param("metric = segmentation.{name}(2)", "", id="before the loop"),
         pytest.param("", "metric = segmentation.{name}(2)", id="in the loop"),
-        pytest.param(IN_EVALUATE, "", id="in the final evaluation"),
+        pytest.param(IN_EVALUATE, "", id="in the evaluation"),
     ],
 )
-def test_a_script_warns_once(tmp_path, capfd, name, before, end):
-    options = {"evaluation.everyRounds": 0}
+def test_a_script_is_refused(tmp_path, name, before, end):
     before = IMPORT + before.format(name=name)
-    outcome = run(tmp_path, before, end=end.format(name=name), replicas=1, options=options)
-    kinds = workers_by_kind(outcome.record.summary)
-    assert list(kinds) == [CaveatKind.KNOWN_FAULT] * METRICS[name]
-    assert capfd.readouterr().err.count(name) == METRICS[name]
+    summary = run(tmp_path, before, end=end.format(name=name), replicas=1).record.summary
+    expected = ("Failed", 0) if METRICS[name] else ("Succeeded", summary["rounds_target"])
+    assert (summary["phase"], summary["rounds_completed"]) == expected
+    assert (name in summary["message"]) == METRICS[name]

@@ -89,6 +89,7 @@ class Divergence(Feature):
             version=event.version,
             samples=event.samples + (event.test_samples or 0),
             metrics={name: event.metrics[name] for name in sorted(exact)},
+            failed=list(event.failed_everywhere or ()),
         )
         history.first = history.first or history.last
         return event

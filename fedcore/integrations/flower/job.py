@@ -121,6 +121,8 @@ def _complete(draft: Draft, project: FlowerProject, *, simulated: bool) -> None:
     nodes = requested_nodes or max(settings.min_nodes, _DEFAULT_NODES)
 
     _check_rounds_and_nodes(settings, nodes)
+    if settings.known_faults:
+        raise FlowerAppError(". ".join(settings.known_faults))
     # FedCore's own mean can replace Flower's unmodified (stock) FedAvg. Any other strategy needs
     # each node's reply, which rules out more options.
     if settings.is_stock:
@@ -133,8 +135,6 @@ def _complete(draft: Draft, project: FlowerProject, *, simulated: bool) -> None:
     if requested_nodes is None:
         _note(f"the app does not say how many nodes it has, so it gets {nodes}; set --workers")
     _print_notes(spec, project, settings, simulated=simulated)
-    for warning in settings.known_faults:
-        print(f"warning: {warning}", file=sys.stderr)
 
 
 def _check_overrides(draft: Draft) -> None:

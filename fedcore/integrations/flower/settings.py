@@ -52,7 +52,7 @@ class ServerSettings:
     has_should_stop: bool = False
     """Whether the app has a function that decides after each round if the run goes on."""
     known_faults: Sequence[str] = ()
-    """Warnings from `fedcore.tasks.known_faults`."""
+    """Descriptions from `fedcore.tasks.known_faults`."""
 
     @property
     def is_stock(self) -> bool:

@@ -14,7 +14,7 @@ from flwr.serverapp.strategy import FedAvg
 from flwr.serverapp.strategy.strategy_utils import aggregate_metricrecords
 
 from fedcore.integrations.flower.settings import NodeSampling, ServerSettings
-from fedcore.tasks.known_faults import warn_of_faults
+from fedcore.tasks.known_faults import find_faults
 
 _MINIMUMS = ("min_available_nodes", "min_available_clients")
 _FRACTION_AND_MINIMUM = {
@@ -44,7 +44,7 @@ def describe_strategy(strategy: Any, rounds: int, timeout: float | None) -> Serv
     # A reason in ``each_reply_reason`` marks a strategy that FedCore's mean cannot replace.
     if not _is_unmodified_fedavg(strategy):
         reason = f"its strategy {kind.__name__} is not stock FedAvg"
-        faults = warn_of_faults("Flower", [strategy, inner])
+        faults = find_faults("Flower", [strategy, inner])
         return replace(settings, each_reply_reason=reason, known_faults=faults)
     if not sampling["train"].fraction:
         return replace(settings, each_reply_reason="its FedAvg trains no nodes")

@@ -240,7 +240,5 @@ class Description:
     partial_work: bool
     batch_size: int
     """A lower bound on the rows of a step, over all processes."""
-    known_faults: list[str]
-    """Warnings from `fedcore.tasks.known_faults`."""
     personal: list[str]
     """The tensors that are trained, but never sent."""

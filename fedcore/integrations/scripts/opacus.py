@@ -20,7 +20,7 @@ from fedcore._util.files.checksums import dump_checked, load_checked
 from fedcore._util.files.sync import write_atomically
 from fedcore.protocol.privacy_delta import DEFAULT_DELTA
 from fedcore.tasks.errors import TaskRefusedError
-from fedcore.tasks.known_faults import warn_of_faults
+from fedcore.tasks.known_faults import refuse_faults
 from fedcore.tasks.seeds import unpredictable_generator
 
 if TYPE_CHECKING:
@@ -90,7 +90,8 @@ class OpacusTraining:
     Raises
     ------
     TaskRefusedError
-        Opacus's optimizer is not among the objects, has no accountant, or has taken steps already.
+        Opacus's optimizer is not among the objects, has no accountant, or has taken steps already;
+        or Opacus computes wrong gradients for a layer.
     """
 
     def __init__(self, model: Any, objects: Sequence[Any]) -> None:
@@ -101,6 +102,13 @@ class OpacusTraining:
         self.is_used = optimizer is not None
         if not self.is_used:
             return
+
+        trained_layers = [
+            layer
+            for layer in model.modules()
+            if any(parameter.requires_grad for parameter in layer.parameters(recurse=False))
+        ]
+        refuse_faults("Opacus", trained_layers)
 
         # Neither the optimizer nor the loop knows the PrivacyEngine. But the hook that
         # `make_private` attaches refers to the engine's accountant, and to the sample rate.
@@ -128,17 +136,6 @@ class OpacusTraining:
         for sampler in map(poisson_sampler, objects):
             if sampler is not None:
                 sampler.generator = unpredictable_generator()
-
-    def known_faults(self) -> list[str]:
-        """Return warnings about the trained layers for which Opacus computes wrong gradients."""
-        if not self.is_used:
-            return []
-        trained_layers = [
-            layer
-            for layer in self._model.modules()
-            if any(parameter.requires_grad for parameter in layer.parameters(recurse=False))
-        ]
-        return warn_of_faults("Opacus", trained_layers)
 
     def restore(self, history: History) -> None:
         """Add the steps of earlier processes, also to the script's accountant."""

@@ -23,7 +23,7 @@ from fedcore.protocol.run_files import (
 )
 from fedcore.reporting.advice import describe_best_coverage, describe_speed
 from fedcore.reporting.class_tables import describe_class
-from fedcore.reporting.interval_formatting import limits
+from fedcore.reporting.interval_formatting import limits, state_assumption
 from fedcore.reporting.results_by_site import SiteResults
 from fedcore.reporting.shared_phrases import describe_phase, metric_source
 from fedcore.reporting.strategy_files import result_files, result_tables
@@ -318,12 +318,13 @@ def _intervals(summary: RunSummary) -> list[str]:
     """Return the line with the confidence intervals of the first metrics."""
     if not summary.rounds_completed:  # the table of the validation has them
         return []
-    parts = []
-    for name in main_first(summary.metrics_intervals, summary.main_metric):
-        text = limits(summary.metrics_intervals[name])
-        if text:
-            parts.append(f"{printable(name)} {text}")
-    return [f"  95% CI  {' · '.join(parts[:_FEW])}"] if parts else []
+    intervals = summary.metrics_intervals
+    names = [name for name in main_first(intervals, summary.main_metric) if limits(intervals[name])]
+    shown = names[:_FEW]
+    if not shown:
+        return []
+    parts = [f"{printable(name)} {limits(intervals[name])}" for name in shown]
+    return [f"  95% CI  {' · '.join(parts)}{state_assumption(map(intervals.get, shown))}"]
 
 
 def _classes(summary: RunSummary) -> list[str]:

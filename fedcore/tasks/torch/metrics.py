@@ -48,6 +48,8 @@ _METRICS_OF_SCORES = (
 )
 """The built-in metrics that take ``from_logits``."""
 _BUILT_IN = (*_METRICS_OF_SCORES, "rmse", "r2", "perplexity", "mean_average_precision")
+_RECORD_METRICS = ("accuracy", "brier_score", "dice")
+"""The built-in metrics that are means over records."""
 _TAKES_LOGITS = {
     functional.binary_cross_entropy_with_logits: True,
     nn.BCEWithLogitsLoss: True,
@@ -102,6 +104,7 @@ class BatchMetrics:
         named = _name_metrics(option)
         self._torchmetrics = {}
         self._additive = {}
+        self._named = named
         for name, metric in named.items():
             if _is_torchmetric(metric):
                 self._torchmetrics[name] = metric
@@ -140,6 +143,23 @@ class BatchMetrics:
             for name, metric in self._torchmetrics.items():
                 results[name] = _compute_torchmetric(metric, updates)
         return results
+
+    def list_record_metrics(self) -> list[str] | None:
+        """Return the names that `of_record` may return; None if only running it could tell."""
+        if self._single_function is not None:
+            return None
+        names = {"loss"}
+        if self._is_default:
+            names.add("accuracy")
+        if self._is_built_in_auc:
+            names.add("roc_auc")
+        for name in self._additive.keys() - {"roc_auc"}:
+            function, _ = _split_options(self._named[name])
+            built_in = function.__name__ if _is_built_in(function) else function
+            is_own_function = not isinstance(built_in, str)
+            if is_own_function or built_in in _RECORD_METRICS:
+                names.add(name)
+        return sorted(names)
 
     def of_record(self, output: Any, target: Any) -> dict[str, Any]:
         """Return one record's value of each metric that is a mean over records.

@@ -8,7 +8,7 @@ import numpy as np
 
 from fedcore.protocol.caveats import CaveatKind
 from fedcore.tasks.fitted_buffers import ReplacedBuffers, list_fittable
-from fedcore.tasks.known_faults import warn_of_faulty_metrics
+from fedcore.tasks.known_faults import refuse_faulty_metrics
 from fedcore.tasks.torch.state import list_names, tensor_roles, to_array
 
 if TYPE_CHECKING:
@@ -55,13 +55,10 @@ class ModelChecks:
         self._has_evaluated = False
 
     def check_metrics(self) -> None:
-        """After the first evaluation, look for metrics that their library gets wrong."""
-        if self._has_evaluated:
-            return
+        """After the first evaluation, refuse metrics that their library gets wrong."""
+        if not self._has_evaluated:
+            refuse_faulty_metrics()
         self._has_evaluated = True
-        for warning in warn_of_faulty_metrics():
-            self._context.caveats.add(CaveatKind.KNOWN_FAULT)
-            self._context.log(f"warning: {warning}")
 
     def check_optimizer(self, trainable: Mapping[str, Tensor], optimizer: Optimizer) -> None:
         """After a round, look for parameters that have had gradients, but no optimizer."""

@@ -24,6 +24,7 @@ from fedcore.tasks.torch.change_check import unchanged
 from fedcore.tasks.torch.data import TensorColumns, loader_start_method
 from fedcore.tasks.torch.devices import to_device
 from fedcore.tasks.torch.private_gradients import RecordGradients, check_layers
+from fedcore.tasks.torch.record_arithmetic import KeptClassWeights, use_full_precision
 from fedcore.tasks.torch.state import for_training
 from fedcore.tasks.torch.task import TorchTask
 
@@ -87,6 +88,7 @@ class PrivateTorchTask(TorchTask):
         super().__init__(**options)
         self._patients = patients
         self._eval_patients = eval_patients
+        self.fedcore_record_metrics = self._metrics.list_record_metrics()
 
     def private_batch_size(self) -> int:
         """Return the expected batch size.
@@ -139,14 +141,16 @@ class PrivateTorchTask(TorchTask):
             torch.no_grad(),
             unchanged(module, trainable=True, frozen=True),
         ):
+            use_full_precision()
             module.eval()
             loaded = records.prefetch(single_indices, self._loader_workers, secrets.randbits(32))
             for index, prefetched in loaded:
                 try:
                     # If prefetching has failed, loading the record again raises its error here.
                     batch = records.load(index) if prefetched is None else prefetched
-                    output, target = self._forward(module, batch)
-                    _store_record(values, self._metrics.of_record(output, target), index, samples)
+                    with KeptClassWeights():
+                        metrics = self._metrics.of_record(*self._forward(module, batch))
+                    _store_record(values, metrics, index, samples)
                 except Exception as error:  # noqa: BLE001 - any error would tell the coordinator that the record exists
                     if first_error is None:
                         first_error = error
@@ -161,8 +165,13 @@ class PrivateTorchTask(TorchTask):
     def _train(self, module: nn.Module, weights: Weights, work: Work) -> Trained:
         # The coordinator knows the round's seed, so dropout and the like get a secret one.
         secret_work = replace(work, seed=secrets.randbits(32))
+        use_full_precision()
         with unchanged(module, frozen=True):
             return super()._train(module, weights, secret_work)
+
+    def _batch_loss(self, module: nn.Module, batch: Any) -> Tensor:
+        with KeptClassWeights():
+            return super()._batch_loss(module, batch)
 
     def _steps(
         self, module: nn.Module, work: Work, steps_done: int

@@ -22,12 +22,14 @@ from torch import Tensor, nn
 from torch.utils.data import ConcatDataset, DataLoader
 
 from fedcore._util.process.launcher import thread_count
-from fedcore._util.process.log import log_event
-from fedcore.protocol.caveats import CaveatKind
 from fedcore.tasks.batches import Batches, StepBatches
 from fedcore.tasks.client_methods import in_place_variant_of
-from fedcore.tasks.context import Context, current_context
-from fedcore.tasks.errors import NotPrivateError, TaskSetupError
+from fedcore.tasks.context import UNTRAINED_PERSONAL_LAYERS, Context, current_context
+from fedcore.tasks.errors import (
+    NotPrivateError,
+    TaskRefusedError,
+    TaskSetupError,
+)
 from fedcore.tasks.labels import Labels, find_labels
 from fedcore.tasks.local_round import GradientRule, LocalRound
 from fedcore.tasks.seeds import publicly_seeded, restore_secret_seed, seed_generators
@@ -547,11 +549,9 @@ class TorchTask:
             tensors = torch.load(exported, map_location="cpu", weights_only=True)
             module.load_state_dict(tensors, strict=False)
         elif names and context.evaluate_only:
-            # Warn that this worker, which never trains, evaluates with random personal layers.
-            log_event(
-                "personal_untrained", at="warning", tensors=list_names(names), missing=str(exported)
+            raise TaskRefusedError(
+                UNTRAINED_PERSONAL_LAYERS, f"{exported} would supply {list_names(names)}"
             )
-            context.caveats.add(CaveatKind.PERSONAL_UNTRAINED)
         self._initial_personal = from_state(module, names)
 
     def _new_module(self, seed: int) -> nn.Module:

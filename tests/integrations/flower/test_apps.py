@@ -495,7 +495,7 @@ def test_stock_fedavg_without_evaluation_can_be_clipped_and_compressed(write_app
     assert run.summary["uncompressed"] == ["flower"]
 
 
-def test_adaptive_clipping_is_warned_of_as_long_as_it_moves_the_wrong_way(write_app, run_app):
+def test_adaptive_clipping_is_refused_as_long_as_it_moves_the_wrong_way(write_app, run_app):
     app = write_app("""
         @client.train()
         def train(message, context):
@@ -510,11 +510,11 @@ def test_adaptive_clipping_is_warned_of_as_long_as_it_moves_the_wrong_way(write_
             strategy.start(grid, ArrayRecord([np.zeros(1)]), num_rounds=2)
             note("bound", strategy.clipping_norm)
     """)
-    result = run_app(app)
-    [[bound]] = result.notes("bound")
-    moves_the_wrong_way = bound < 0.1  # each update has the norm 1
-    is_warned_of = "moves the bound of adaptive clipping away" in result.output
-    assert is_warned_of == moves_the_wrong_way
+    if Version(metadata.version("flwr")) < Version("1.47"):
+        assert "moves the bound of adaptive clipping away" in run_app(app, exit_code=2).output
+        return
+    [[bound]] = run_app(app).notes("bound")
+    assert bound > 0.1  # each update has the norm 1
 
 
 @pytest.mark.filterwarnings("default")
@@ -537,8 +537,8 @@ def test_the_older_qfedavg_is_warned_of_as_long_as_it_weights_all_clients_equall
     [[first, second]] = parameters_to_ndarrays(parameters)
     assert first == second > 0
 
-    [warning] = describe_strategy(strategy, 1, None).known_faults
-    assert "weights all clients equally" in warning
+    [fault] = describe_strategy(strategy, 1, None).known_faults
+    assert "weights all clients equally" in fault
     assert not describe_strategy(QFedAvg(client_learning_rate=0.1), 1, None).known_faults
 
 

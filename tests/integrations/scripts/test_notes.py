@@ -1,11 +1,14 @@
 """What a script's worker notes for the final message of ``fedcore run``."""
 
+from contextlib import nullcontext
+
 import pytest
 
 from fedcore._util.process.notes import NOTES_VARIABLE
 from fedcore.integrations.scripts.worker_side.task import load_script
 from fedcore.runs.worker_notes import NOTES_SUFFIX, find_notes
 from fedcore.tasks import Context, Work, WorkTerms
+from fedcore.tasks.errors import TaskRefusedError
 from tests.reference.scripts.threads import script_threads
 
 pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
@@ -27,11 +30,16 @@ def _notes(tmp_path, monkeypatch):
     monkeypatch.setenv(NOTES_VARIABLE, str(tmp_path / f"worker-0{NOTES_SUFFIX}"))
 
 
-@pytest.mark.parametrize(("index", "share", "notes"), [(1, "0.*", 1), (1, None, 0), (0, "0.*", 0)])
-def test_an_evaluator_with_personal_layers(tmp_path, index, share, notes):
-    with script_threads(_SCRIPT.format(share=share), tmp_path):
-        task = load_script("train.py", tmp_path)(Context(index, 1, 0))
-    assert task.caveats.kinds == notes * ("personal_untrained",)
+@pytest.mark.parametrize(
+    ("index", "share", "is_refused"), [(1, "0.*", True), (1, None, False), (0, "0.*", False)]
+)
+def test_an_evaluator_with_personal_layers_is_refused(tmp_path, index, share, is_refused):
+    refusal = pytest.raises(TaskRefusedError, match="has personal layers")
+    with (
+        script_threads(_SCRIPT.format(share=share), tmp_path),
+        refusal if is_refused else nullcontext(),
+    ):
+        load_script("train.py", tmp_path)(Context(index, 1, 0))
 
 
 @pytest.mark.parametrize(("edit", "notes"), [("", 0), ("RATE = 100", 1)])

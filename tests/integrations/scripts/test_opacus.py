@@ -15,8 +15,8 @@ from fedcore.runs.caveats import describe_caveats
 from fedcore.runs.summary import RunSummary
 from fedcore.tasks import Context, Work
 from fedcore.tasks.errors import TaskRefusedError
-from fedcore.tasks.known_faults import warn_of_faults
-from support.caveats import workers_by_kind
+from fedcore.tasks.known_faults import find_faults
+from tests.integrations.scripts.test_scripts import start
 from tests.reference.jobs import Faults, Scenario
 from tests.reference.scripts.threads import run_script, script_threads
 
@@ -305,20 +305,30 @@ _SIGNAL = "torch.tensor([[[1.0, 2.0, 4.0]]])"
         ("Embedding(3, 2)", _TOKENS, False),
     ],
 )
-def test_a_layer_is_warned_of_if_opacus_gets_its_gradient_wrong(layer, inputs, has_fault):
+def test_a_layer_is_a_known_fault_if_opacus_gets_its_gradient_wrong(layer, inputs, has_fault):
     import torch
     from opacus import GradSampleModule
 
     module, *arguments = eval(f"torch.nn.{layer}, {inputs}")
     GradSampleModule(module)(*arguments).sum().backward()
     is_wrong = not torch.allclose(module.weight.grad_sample[0], module.weight.grad)
-    assert is_wrong == bool(warn_of_faults("Opacus", [module])) == has_fault
+    assert is_wrong == bool(find_faults("Opacus", [module])) == has_fault
 
 
 @pytest.mark.slow
-def test_a_known_fault_is_in_the_result_and_in_the_log(tmp_path, capsys):
+def test_a_known_fault_is_refused_before_training(tmp_path):
     layer = "torch.nn.Conv1d(1, 1, 3, padding=1, padding_mode='reflect')"
     model = f"torch.nn.Sequential(torch.nn.Unflatten(1, (1, 2)), {layer}, torch.nn.Flatten())"
     summary = run_script(script(f"model = {model}"), job({}), tmp_path).record.summary
-    assert list(workers_by_kind(summary)) == ["known_fault"]
-    assert "padding_mode" in capsys.readouterr().err
+    assert (summary["phase"], summary["rounds_completed"]) == ("Failed", 0)
+    assert "padding_mode" in summary["message"]
+
+
+@pytest.mark.slow
+def test_a_sum_is_refused_even_if_no_file_shows_the_import_of_opacus(tmp_path):
+    hidden = "PrivacyEngine = __import__('opacus').PrivacyEngine"
+    text = "import fedcore; fedcore.sum_across_sites('rows', 60)" + script()
+    lines = [line for line in text.splitlines() if not line.startswith("from opacus")]
+    lines.insert(1, hidden)
+    with pytest.raises(TaskRefusedError, match="sums across sites have no noise"):
+        start(tmp_path, "\n".join(lines), {})

@@ -312,7 +312,7 @@ def test_the_docs_show_all_changed_lines_which_are_at_most_four(name):
 @pytest.mark.slow
 @pytest.mark.torch
 @pytest.mark.parametrize("training_samples", [2, 3])
-def test_an_evaluator_overwrites_no_trained_model_and_warns_of_a_validation_split(
+def test_an_evaluator_overwrites_no_trained_model_and_logs_a_validation_split(
     tmp_path, training_samples
 ):
     loader = f"torch.utils.data.DataLoader(range({training_samples}))"
@@ -320,9 +320,9 @@ def test_an_evaluator_overwrites_no_trained_model_and_warns_of_a_validation_spli
         "import torch" + WALK.replace("model, own, evaluate", f"model, {loader}, evaluate")
     )
     (saved := tmp_path / "final-1.npy").write_text("trained")
-    task = load_script("train.py", tmp_path)(Context(0, 0, 0, {"args": "1"}))
+    lines = []
+    task = load_script("train.py", tmp_path)(Context(0, 0, 0, {"args": "1"}, log=lines.append))
     assert task.evaluate({"w": np.ones(2)}).samples == 2
     task.finish({"w": np.ones(2)})
     assert saved.read_bytes() == b"trained"
-    expected = [("evaluated_part", (f"2 of {training_samples}",))] if training_samples > 2 else []
-    assert [(caveat.kind, caveat.values) for caveat in task.caveats] == expected
+    assert any("has evaluated 2 samples" in line for line in lines) == (training_samples > 2)

@@ -185,7 +185,7 @@ def test_the_sites_learn_which_validation_site_is_not_in_the_result(
 
 def test_sites_do_not_learn_at_which_worker_a_metric_is_undefined(tmp_path, monkeypatch):
     monkeypatch.setattr("fedcore_studies.federation.site_results.find_spec", lambda _: False)
-    assert test_undefined_metrics.run(tmp_path, "auc", [0.9, 0.9, 0]).metrics_undefined
+    assert test_undefined_metrics.run(tmp_path, "dice", [0.9, 0.9, 0]).metrics_undefined
     text = "".join(packed(tmp_path / "run").values())
     assert "auc" in text
     assert "metrics_undefined" not in text

@@ -552,3 +552,63 @@ def test_batches_are_drawn_as_they_are_needed_and_each_step_gets_its_own(loader_
     )
     assert found.any(1).tolist() == [len(batch) > 0 for batch in batches]
     assert found == pytest.approx(train((INPUTS, LABELS)), abs=1e-5)
+
+
+CLASS_WEIGHTS = torch.tensor([10.0, 90.0])
+"""Their harmonic mean is 18."""
+
+
+@pytest.mark.parametrize("collate", [None, torch.utils.data.default_collate], ids=["vmap", "loop"])
+@pytest.mark.parametrize(
+    "loss",
+    [
+        nn.CrossEntropyLoss(CLASS_WEIGHTS),
+        lambda output, target: functional.cross_entropy(output, target, CLASS_WEIGHTS),
+        lambda output, target: nn.NLLLoss(CLASS_WEIGHTS)(output.log_softmax(1), target),
+    ],
+    ids=["module", "function", "log-likelihood"],
+)
+def test_class_weights_count_as_they_do_in_a_batch_without_privacy(loss, collate):
+    # The inputs are so small that nothing is clipped, and the weights balance the classes.
+    data = (INPUTS[:20] / 100, (torch.arange(20) < 2).long())
+    task = make(lambda: nn.Linear(4, 2, bias=False), data, loss, collate_fn=collate, eval_data=data)
+    weights = task.initial_weights(0)
+    weight = torch.tensor(weights["weight"], requires_grad=True)
+    batch_loss = loss(data[0] @ weight.T, data[1])
+    batch_loss.backward()
+
+    np.testing.assert_allclose(step(task), 20 * weight.grad.ravel(), atol=1e-6)
+    assert task.evaluate_records(weights)["loss"].mean() == pytest.approx(batch_loss.item())
+
+
+@pytest.mark.parametrize(
+    "action", [step, lambda task: task.evaluate_records(task.initial_weights(0))]
+)
+def test_no_operation_rounds_to_tf32(action):
+    backends = torch.backends
+    operations = (backends.cuda.matmul, backends.cudnn.conv, backends.cudnn.rnn)
+    seen = set()
+
+    def loss(output, target):
+        seen.update(operation.fp32_precision for operation in operations)
+        return functional.cross_entropy(output, target)
+
+    backends.cuda.matmul.allow_tf32 = backends.cudnn.allow_tf32 = True
+    action(make(loss=loss, eval_data=(INPUTS, LABELS)))
+    assert seen == {"ieee"}
+    assert not backends.cuda.matmul.allow_tf32
+    assert not backends.cudnn.allow_tf32
+
+
+@pytest.mark.parametrize(
+    ("metrics", "names"),
+    [
+        (None, ["accuracy", "loss"]),
+        (["average_precision", "f1", "brier_score", "roc_auc"], ["brier_score", "loss", "roc_auc"]),
+        ({"hits": "accuracy", "auc": "roc_auc"}, ["hits", "loss"]),
+    ],
+)
+def test_the_task_knows_which_metrics_have_a_private_form(metrics, names):
+    task = make(metrics=metrics, eval_data=(INPUTS, LABELS))
+    assert task.fedcore_record_metrics == names
+    assert sorted(task.evaluate_records(task.initial_weights(0))) == names

@@ -11,7 +11,9 @@ from xxhash import xxh3_128
 from fedcore._util.process.memory import release_freed_memory
 from fedcore.integrations.scripts.files import ScriptFiles, Shard, raw_bytes
 from fedcore.integrations.scripts.opacus import History, OpacusTraining
+from fedcore.integrations.scripts.script_side import link
 from fedcore.integrations.scripts.script_side.state import ClientState
+from fedcore.tasks.errors import TaskRefusedError
 from fedcore.tasks.seeds import draws_privacy_noise, reseed
 
 if TYPE_CHECKING:
@@ -52,6 +54,12 @@ class Handover:
         self.state = ClientState([*own_objects, model, *objects], self._files)
         # After the client state, which must not save the generators that this gives to Opacus.
         self.opacus = OpacusTraining(model.value, objects)
+        # A sum is refused if the script's files import Opacus, but a library may do that for it.
+        if self.opacus.is_used and link.process.has_made_sum:
+            raise TaskRefusedError(
+                "the script's sums across sites have no noise, so the epsilon of Opacus would not "
+                "hold; use public values instead"
+            )
         self._kept: _Loaded | None = None
 
     def read_arrays(self) -> Weights:

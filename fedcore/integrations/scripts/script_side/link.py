@@ -40,6 +40,7 @@ class _Process:
     job: ScriptJob | None = None
     connection: Connection | None = None
     loop: Any = None
+    has_made_sum: bool = False
 
 
 process = _Process()
@@ -68,6 +69,7 @@ def ask_for_total(name: str, arrays: Parts) -> Parts:
     """Return the totals of int64 or float64 arrays of any shape, before there is a `WorkerLink`."""
     assert process.connection is not None
     describe_sum(name, arrays)  # so that an error shows the script's line
+    process.has_made_sum = True
     process.connection.send((ScriptReply.SUM, (name, arrays)))
     totals: Parts = process.connection.recv()
     return totals

@@ -28,7 +28,6 @@ from __future__ import annotations
 
 import math
 import pickle
-import sys
 from dataclasses import asdict, replace
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
@@ -58,7 +57,7 @@ from fedcore.integrations.scripts.script_side.stages import LoopStage, ScriptPos
 from fedcore.integrations.scripts.script_side.state import wrap_model
 from fedcore.protocol.caveats import CaveatKind
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
-from fedcore.tasks.known_faults import warn_of_faulty_metrics
+from fedcore.tasks.known_faults import refuse_faulty_metrics
 from fedcore.tasks.labels import Labels, find_labels
 from fedcore.tasks.local_round import LocalRound
 from fedcore.tasks.task import Work
@@ -166,7 +165,6 @@ class Loop:
         self.schedules = Schedules(objects)
         self.batches = BatchLoop(self)
         self._saved_models = SavedModels(self.model.marker, self.job.argv[1:])
-        self._metric_warnings: set[str] = set()
         self._export = ExportCheck(self.model) if self.job.is_export else None
         # Save the loop's counters with the script's state. Pass a stand-in, because the loop itself
         # is iterable and would be taken for data.
@@ -544,20 +542,12 @@ class Loop:
         assert self.evaluate is not None
         evaluated = run_evaluation(self.evaluate, self.model)
         self._saved_models.scan()  # a validation may save the model
-        self._check_metrics()
+        refuse_faulty_metrics()
         return evaluated
-
-    def _check_metrics(self) -> None:
-        """Warn, once each, of the script's metrics that their library gets wrong."""
-        for warning in warn_of_faulty_metrics():
-            if warning not in self._metric_warnings:
-                self._metric_warnings.add(warning)
-                print(f"warning: {warning}", file=sys.stderr)  # the worker's log gets it
-                self.report.caveats.add(CaveatKind.KNOWN_FAULT)
 
     def _describe(self) -> Description:
         """Return what the worker has to know about the script before the first round."""
-        self._check_metrics()
+        refuse_faulty_metrics()
         opacus = self.handover.opacus
         # A round that ends early gets a higher weight, which would amplify the noise of Opacus.
         can_stop_early = self.schedules.can_skip and not opacus.is_used
@@ -570,7 +560,6 @@ class Loop:
             evaluates=self.evaluate is not None,
             partial_work=can_stop_early,
             batch_size=self.rows_per_step(),
-            known_faults=opacus.known_faults(),
             personal=list(self.model.personal),
         )
 
@@ -614,7 +603,7 @@ class Loop:
         extra = self.round.finish()
         names_to_change = self.model.before_send()  # the tensors that training should have changed
         self.report.caveats.extend(self.batches.caveats())
-        self._check_metrics()
+        refuse_faulty_metrics()
         if self.report.samples is None and work.steps is not None:
             self.report.weigh_stream(work.steps, self.job.processes)
 
@@ -659,9 +648,6 @@ class Loop:
         if self._export is not None:
             return ScriptEnd(exported=self._export.finish())
         caveats = self._saved_models.caveats()
-        # The final evaluation, which no update follows, may have been the first.
-        if self._metric_warnings:
-            caveats.add(CaveatKind.KNOWN_FAULT)
         if self.job.replicas > 1 and self.model.has_local_average():
             caveats.add(CaveatKind.LOCAL_AVERAGE)
         # The worker needs these counts to explain an early end. The script's own count is higher if

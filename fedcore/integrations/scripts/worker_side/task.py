@@ -37,6 +37,7 @@ from fedcore.integrations.scripts.worker_side.round_checkpoints import RoundChec
 from fedcore.integrations.scripts.worker_side.states import ScriptStates
 from fedcore.protocol.caveats import CaveatKind, CaveatList
 from fedcore.protocol.strategy import CONTROL_PREFIX
+from fedcore.tasks.context import UNTRAINED_PERSONAL_LAYERS
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 from fedcore.tasks.fitted_buffers import ReplacedBuffers
 from fedcore.tasks.project_lookup import find_script
@@ -117,13 +118,11 @@ class ScriptTask:
         self.partial_work = self._description.partial_work
         self.batch_size = self._description.batch_size
         self._buffers = ReplacedBuffers(context.state, self.roles())
-        for warning in self._description.known_faults:
-            context.log(f"warning: {warning}")
-            self.caveats.add(CaveatKind.KNOWN_FAULT)
         self.caveats.extend(self._description.snapshot.caveats)
         # A worker that never trains would evaluate with random personal layers.
-        if context.evaluate_only and self._description.personal:
-            self.caveats.add(CaveatKind.PERSONAL_UNTRAINED)
+        if context.evaluate_only and self._description.personal and not export_to:
+            self._script.close()
+            raise TaskRefusedError(UNTRAINED_PERSONAL_LAYERS)
 
     def _start_script(self) -> ScriptProcesses:
         self._files.weights.unlink(missing_ok=True)  # sharded processes write into the same file
@@ -384,11 +383,12 @@ class ScriptTask:
         """
         script = self._load(weights)
         evaluated: Evaluated = script.ask(ScriptCommand.EVALUATE)[0]
-        # Warn if an evaluator's script has set most rows aside for training, which never happens.
+        # An evaluator's script may have set most rows aside for training, which never happens.
         training_samples = self.samples() or 0
         if self._context.evaluate_only and evaluated.samples < training_samples:
-            self.caveats.add(
-                CaveatKind.EVALUATED_PART, f"{evaluated.samples} of {training_samples}"
+            self._context.log(
+                f"the script has evaluated {evaluated.samples} samples, and loaded "
+                f"{training_samples} for training; to evaluate all, see docs/guides/validation.md"
             )
         return evaluated
 
