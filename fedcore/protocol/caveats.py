@@ -75,7 +75,15 @@ class CaveatKind(StrEnum):
     """The worker was restarted in ``fedcore.sync``, so its script skipped the rest of the epoch."""
 
 
-RETIRED: frozenset[CaveatKind] = frozenset()
+RETIRED = frozenset(
+    {
+        CaveatKind.KNOWN_FAULT,
+        CaveatKind.PERSONAL_UNTRAINED,
+        CaveatKind.EVALUATED_PART,
+        CaveatKind.MISCOUNTED_CASES,
+        CaveatKind.SAMPLES_UNDERCOUNTED,
+    }
+)
 """The kinds that only stored runs have. Their causes are now fixed, refused, or told elsewhere."""
 
 

@@ -250,6 +250,15 @@ def test_with_the_patient_as_the_unit_no_count_of_rows_leaves_the_worker(tmp_pat
         (BY_PATIENT, {}, r"pass patients= to PrivateTorchTask, or add patients\(\)"),
         (BY_PATIENT, {"patients": lambda: [1, 2]}, "one ID for each record"),
         (WITH_METRICS, {"eval_samples": lambda: 5, "evaluate": None}, r"add evaluate_records\(\)"),
+        (
+            WITH_METRICS,
+            {
+                "eval_samples": lambda: 5,
+                "evaluate_records": dict,
+                "fedcore_record_metrics": ["loss"],
+            },
+            "lists accuracy, of which the task has no private form",
+        ),
     ],
 )
 def test_a_task_that_lacks_what_the_plan_needs_is_refused(tmp_path, plan, more, said):

@@ -16,7 +16,6 @@ from fedcore.runs.summary import RunSummary
 from fedcore.tasks import Context, Work
 from fedcore.tasks.errors import TaskRefusedError
 from fedcore.tasks.known_faults import find_faults
-from tests.integrations.scripts.test_scripts import start
 from tests.reference.jobs import Faults, Scenario
 from tests.reference.scripts.threads import run_script, script_threads
 
@@ -330,5 +329,6 @@ def test_a_sum_is_refused_even_if_no_file_shows_the_import_of_opacus(tmp_path):
     text = "import fedcore; fedcore.sum_across_sites('rows', 60)" + script()
     lines = [line for line in text.splitlines() if not line.startswith("from opacus")]
     lines.insert(1, hidden)
+    (tmp_path / "train.py").write_text("\n".join(lines))
     with pytest.raises(TaskRefusedError, match="sums across sites have no noise"):
-        start(tmp_path, "\n".join(lines), {})
+        load_script("train.py", tmp_path)(Context(0, 1, 0))

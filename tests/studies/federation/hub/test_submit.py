@@ -178,7 +178,7 @@ def test_a_large_start_file_is_pinned_and_stays_out_of_the_archive(federation, f
         content,
     )
     with pytest.raises(StartupError, match="but initialWeightsSha256 is"):
-        open_initial(start, Path(), task.initial_weights_sha256)
+        open_initial(start, start.parent, task.initial_weights_sha256)
 
 
 def test_a_task_from_a_notebook_takes_its_modules_along_and_nothing_else(
