@@ -10,6 +10,7 @@ from fedcore.engine.single_site_metrics import find_single_site_metrics
 from fedcore.engine.state import Stage
 from fedcore.metrics.pooling import ClientMetrics, combine, find_mismatched, find_partial
 from fedcore.protocol.events import VersionEvaluated
+from fedcore.protocol.messages import OrderKind
 from fedcore.spec.indexes import format_indexes
 from fedcore.spec.main_metric import TEST_PREFIX
 
@@ -126,7 +127,7 @@ def summarize_evaluation(
     metric_indexes = {name: held for name, held in holders.items() if held != indexes}
 
     # 5. Tell a model that fails everywhere from a fault in the data of some workers.
-    everywhere = _find_common_failures([*validations.values(), *tests.values()])
+    everywhere = _find_common_failures(state, [*validations.values(), *tests.values()])
     failed_everywhere = names.merge_names(
         everywhere if validations else (), everywhere if tests else ()
     )
@@ -160,8 +161,12 @@ def summarize_evaluation(
     return note_evaluation(state, features, event)
 
 
-def _find_common_failures(evaluations: Sequence[ClientMetrics]) -> list[str]:
+def _find_common_failures(state: SharedState, evaluations: Sequence[ClientMetrics]) -> list[str]:
     """Return the metrics that are known to have failed at every client."""
+    # Masks hide the values of workers that are too few for a sum.
+    able = [worker for worker in state.members.live() if OrderKind.EVALUATE in worker.kinds]
+    if len(evaluations) < len(able):
+        return []
     # A process that simulates several clients reports a failure if any of them has one.
     if not evaluations or any(evaluation.clients > 1 for evaluation in evaluations):
         return []
