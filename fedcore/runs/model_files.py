@@ -1,6 +1,7 @@
 """Publish checkpoints as model.safetensors and best.safetensors.
 
-With client-level privacy, both get a header that says what the whole run has spent, together with
+Their header gets the agreed values, such as the names of the classes, where these may be passed on.
+With client-level privacy, it says what the whole run has spent, together with
 the runs before it. The best model is charged for later rounds too, since workers have seen those.
 """
 
@@ -34,11 +35,12 @@ from fedcore.protocol.run_files import (
     SUMMARY,
     VERSIONS,
 )
+from fedcore.runs.agreed_values import read_logged_values
 from fedcore.runs.event_reader import read_end, read_events, read_run_id
 from fedcore.runs.summary import summarize
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping
     from pathlib import Path
 
     from fedcore.runs.summary import RunSummary
@@ -145,7 +147,7 @@ def _publish_newest(run_dir: Path) -> None:
     if checkpoint is None or _is_damaged(checkpoint):
         return
     if not _has_foreign_checkpoints(run_dir):
-        _publish(checkpoint, run_dir / MODEL, _describe_lineage(run_dir))
+        _publish(checkpoint, run_dir / MODEL, _describe_model(run_dir))
 
 
 def _publish_best(run_dir: Path, summary: RunSummary) -> None:
@@ -155,7 +157,7 @@ def _publish_best(run_dir: Path, summary: RunSummary) -> None:
     if checkpoint is None:
         (run_dir / BEST_MODEL).unlink(missing_ok=True)
     else:
-        _publish(checkpoint, run_dir / BEST_MODEL, _describe_lineage(run_dir))
+        _publish(checkpoint, run_dir / BEST_MODEL, _describe_model(run_dir))
 
 
 def _has_foreign_checkpoints(run_dir: Path) -> bool:
@@ -187,6 +189,12 @@ def _find_best(run_dir: Path, summary: RunSummary) -> Path | None:
     return next((checkpoint for checkpoint in checkpoints if checkpoint.is_file()), None)
 
 
+def _describe_model(run_dir: Path) -> dict[str, str]:
+    """Return what a published model has in ``__metadata__``, beyond its checkpoint's entries."""
+    lineage = _describe_lineage(run_dir)
+    return {LINEAGE_KEY: lineage} if lineage else read_logged_values(run_dir).to_header()
+
+
 def _describe_lineage(run_dir: Path) -> str:
     """Return the record of a run's client-level privacy so far, or "" if there is none."""
     events = list(read_events(run_dir / EVENTS, PrivacyAccounted))
@@ -216,10 +224,10 @@ def check_published(model: Path, summary: RunSummary) -> None:
     if checkpoint is None or not checkpoint.is_file():
         return
     if _has_request(checkpoint):
-        is_same = model.read_bytes() == _without_request(checkpoint).body
+        is_same = model.read_bytes() == _without_request(checkpoint, _describe_model(run_dir))
     else:
         is_same = checksum_file(model) == checksum_file(checkpoint)
-        is_same = is_same or _has_lineage(model, checkpoint, _describe_lineage(run_dir))
+        is_same = is_same or _has_metadata(model, checkpoint, _describe_model(run_dir))
     if not is_same:
         raise ValueError(
             f"{model} is damaged, edited or from another run, or else its checkpoint {checkpoint} "
@@ -260,16 +268,16 @@ def _is_damaged(checkpoint: Path) -> bool:
         return True
 
 
-def _publish(checkpoint: Path, target: Path, lineage: str) -> None:
-    """Make a model available under another name, with its lineage and without a request."""
+def _publish(checkpoint: Path, target: Path, metadata: Mapping[str, str]) -> None:
+    """Make a model available under another name, with more metadata and without a request."""
     if _has_request(checkpoint):
-        write_atomically(target, _without_request(checkpoint).body)
+        write_atomically(target, _without_request(checkpoint, metadata))
         return
-    if lineage:
-        # On a full disk, a model without its lineage is better than none.
+    if metadata:
+        # On a full disk, a model without its metadata is better than none.
         with suppress(OSError, InvalidHeaderError):
-            if not _has_lineage(target, checkpoint, lineage):
-                write_atomically(target, _read_with_lineage(checkpoint, lineage))
+            if not _has_metadata(target, checkpoint, metadata):
+                write_atomically(target, _read_with_metadata(checkpoint, metadata))
             return
     if target.exists() and filecmp.cmp(checkpoint, target, shallow=False):
         return
@@ -279,29 +287,29 @@ def _publish(checkpoint: Path, target: Path, lineage: str) -> None:
         link_or_copy(checkpoint, target)
 
 
-def _has_lineage(model: Path, checkpoint: Path, lineage: str) -> bool:
-    """Return whether a file is a checkpoint's model with this lineage."""
+def _has_metadata(model: Path, checkpoint: Path, metadata: Mapping[str, str]) -> bool:
+    """Return whether a file is a checkpoint's model with this metadata."""
     try:
         with model.open("rb") as file:
-            pieces = _read_with_lineage(checkpoint, lineage)
+            pieces = _read_with_metadata(checkpoint, metadata)
             return all(file.read(len(piece)) == piece for piece in pieces) and not file.read(1)
     except (FileNotFoundError, InvalidHeaderError):
         return False
 
 
-def _read_with_lineage(checkpoint: Path, lineage: str) -> Iterator[bytes]:
-    """Yield a checkpoint in pieces, with the lineage in its header."""
+def _read_with_metadata(checkpoint: Path, metadata: Mapping[str, str]) -> Iterator[bytes]:
+    """Yield a checkpoint in pieces, with more metadata in its header."""
     with checkpoint.open("rb") as file:
         prefix = file.read(PREFIX_BYTES)
         header = prefix + file.read(header_size(prefix) - PREFIX_BYTES)
-        yield Layout.from_header(header).encode({LINEAGE_KEY: lineage})
+        yield Layout.from_header(header).encode(metadata)
         while piece := file.read(_PIECE_BYTES):
             yield piece
 
 
-def _without_request(checkpoint: Path) -> WeightsFile:
-    weights = WeightsFile(bytearray(checkpoint.read_bytes()))
-    return model_file(weights)
+def _without_request(checkpoint: Path, metadata: Mapping[str, str]) -> bytes:
+    model = model_file(WeightsFile(bytearray(checkpoint.read_bytes())))
+    return model.layout.encode(metadata) + model.body[model.layout.header_bytes :]
 
 
 def _has_request(checkpoint: Path) -> bool:

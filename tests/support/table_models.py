@@ -93,6 +93,7 @@ def write_sites(folder):
     files[1].write_text(text, "cp1252")
     (folder / "german.format.yaml").write_text(
         f'columns: {table.columns}\nseparator: ";"\nmissing: [-9]\ndateFormat: "%d.%m.%Y"\n'
+        "encoding: cp1252\n"
     )
     draw_table(2).with_columns(pl.col("dose").cast(pl.Float32), pl.col("ward") + " ").write_parquet(
         files[2]

@@ -8,6 +8,7 @@ What is ambiguous is refused; see docs/reference/tables.md.
 - `delimited`: splits a text file into columns of strings
 - `columns`: converts strings to numbers and dates
 - `categories`: names a category identically, however it is stored
+- `margins`: recognizes a title above a table, and totals below it
 - `encoding`: turns a table into the features of trees or a network
 """
 

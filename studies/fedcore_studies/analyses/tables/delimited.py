@@ -6,7 +6,6 @@ missing values.
 
 from __future__ import annotations
 
-import codecs
 import csv
 import io
 import re
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING
 import polars as pl
 
 from fedcore.tasks.errors import TableError
+from fedcore_studies.analyses.tables import margins
 from fedcore_studies.analyses.tables.table_format import find_format_file
 
 if TYPE_CHECKING:
@@ -24,8 +24,7 @@ if TYPE_CHECKING:
 
     from fedcore_studies.analyses.tables.table_format import TableFormat
 
-_VALUE = r"(?i)^(?:[\W_]*\d[\d\W_]*(e[-+]?\d+)?|\d{4}-\d\d-\d\dT.*|\?)$"
-"""Matches numbers, dates, times and the question mark, which are not taken for column names."""
+_SEPARATORS = ",;\t|"
 _BATCH = 20_000
 """Number of lines that are held as Python strings at a time."""
 
@@ -35,10 +34,10 @@ def read_delimited(file: Path, declared: TableFormat) -> tuple[pl.DataFrame, str
 
     Raise `TableError` if its layout is unclear.
     """
-    text = _decode(file, declared.encoding).strip("\r\n")
+    text, stated_separator = _cut_margins(file, _decode(file, declared.encoding), declared)
     if not text.strip():
         raise TableError("the table is empty", f"cannot read {file}: it is empty")
-    separator = declared.separator or _find_separator(file, text)
+    separator = declared.separator or stated_separator or _find_separator(file, text)
     records = _split(file, text, separator)
     first = [cell.strip() for cell in next(records)]
     if declared.columns and len(declared.columns) != len(first):
@@ -55,7 +54,44 @@ def read_delimited(file: Path, declared: TableFormat) -> tuple[pl.DataFrame, str
         batches.append(pl.DataFrame(dict(zip(schema, columns, strict=True)), schema))
     table = pl.concat(batches, rechunk=True).select(pl.all().str.strip_chars())
     table.columns = _name_columns(file, first, table, declared)
+    if declared.footer_lines is None:
+        table = margins.without_empty_end(table)
+        _check_footer(file, text, table)
     return table, separator
+
+
+def _cut_margins(file: Path, text: str, declared: TableFormat) -> tuple[str, str | None]:
+    """Return the text of the table itself, and the separator that a line ``sep=;`` states.
+
+    The lines above it become empty, so that errors have the numbers of the file's lines.
+    """
+    lines = re.sub(r"\r\n?", "\n", text).rstrip("\n").split("\n")
+    stated = re.fullmatch(r'(?i)"?sep=([^"])"?\W*', lines[0])
+    separator = stated[1] if stated else None
+    start = declared.skip_lines or int(bool(stated))
+    end = max(len(lines) - (declared.footer_lines or 0), 0)
+
+    is_start_declared = declared.skip_lines is not None or declared.header or declared.columns
+    if not is_start_declared:
+        first_lines = lines[start : start + margins.MAX_TITLE_LINES]
+        separators = declared.separator or separator or _SEPARATORS
+        titles = margins.count_title_lines(first_lines, separators.strip(" "))
+        if any(line.strip() for line in first_lines[:titles]):
+            skipped = start + titles
+            raise TableError(
+                "the table seems to have a title above its header; set skipLines in its format file",
+                f"cannot read {file}: its header seems to be line {skipped + 1}, below a title; set "
+                f"skipLines: {skipped} in {find_format_file(file)}, or skipLines: 0 if it has none",
+            )
+    return "\n" * start + "\n".join(lines[start:end]), separator
+
+
+def _check_footer(file: Path, text: str, table: pl.DataFrame) -> None:
+    """Refuse a table whose last row seems to be totals or a note, which would count as a person."""
+    if margins.has_footer(table):
+        last_line = text.rstrip(_SEPARATORS + ' "\n').count("\n") + 1
+        setting = "footerLines to the number of lines below its last record, or to 0,"
+        raise _refuse(file, "seems to end with totals or a note", setting, last_line)
 
 
 def _name_columns(
@@ -91,27 +127,21 @@ def _refuse(file: Path, problem: str, setting: str, line: int | None = None) -> 
 
 
 def _decode(file: Path, encoding: str | None) -> str:
-    data = file.read_bytes()
-    if encoding:
-        candidates = [encoding]
-    elif data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        candidates = ["utf-16"]
-    else:
-        candidates = ["utf-8", "cp1252"]
-    for name in candidates:
-        try:
-            text = data.decode(name)
-        except UnicodeError:
-            continue
-        if "\0" not in text:
-            return text.removeprefix("\ufeff")
-    raise _refuse(file, "is not text in the expected encoding", "encoding")
+    setting = "encoding, such as cp1252 or cp1250 for Excel's CSV or utf-16 for its Unicode text,"
+    refusal = _refuse(file, f"is not text in {encoding or 'UTF-8'}", setting)
+    try:
+        text = file.read_bytes().decode(encoding or "utf-8")
+    except UnicodeError:
+        raise refusal from None
+    if "\0" in text:  # UTF-16 without a byte order mark is valid UTF-8
+        raise refusal
+    return text.removeprefix("\ufeff")
 
 
 def _find_separator(file: Path, text: str) -> str:
-    first = re.match(r'(?:"[^"]*"|[^\r\n])*', text)
+    first = re.match(r'(?:"[^"]*"|[^\n])*', text.lstrip("\n"))
     unquoted = re.sub(r'"[^"]*"', "", first[0] if first else "")
-    possible = [separator for separator in ",;\t|" if separator in unquoted]
+    possible = [separator for separator in _SEPARATORS if separator in unquoted]
     if len(possible) > 1:
         possible = [separator for separator in possible if _splits_evenly(file, text, separator)]
         if len(possible) != 1:
@@ -139,9 +169,8 @@ def _split(file: Path, text: str, separator: str) -> Iterator[list[str]]:
                 continue
             width = width or len(record)
             if len(record or [""]) != width:
-                raise _refuse(
-                    file, "has lines with different numbers of fields", "separator", reader.line_num
-                )
+                problem = "has lines with different numbers of fields"
+                raise _refuse(file, problem, "separator, skipLines or footerLines", reader.line_num)
             yield record or [""]
     except csv.Error:
         raise _refuse(
@@ -161,7 +190,7 @@ def _check_header(file: Path, names: list[str], table: pl.DataFrame) -> None:
         for name, column in zip(names, table, strict=True)
     )
     for position, (name, column) in enumerate(zip(names, table, strict=True), 1):
-        if re.match(_VALUE, name) or (only_text and name and (column == name).any()):
+        if re.match(margins.VALUE, name) or (only_text and name and (column == name).any()):
             problem = (
                 f"seems to have no header: field {position} of its first line looks like a value"
             )

@@ -110,8 +110,9 @@ def read_table(
         text, even ``01``, ``250.00`` or an expected ``NA``.
     **settings
         Override the declared format: ``header``, ``columns``, ``separator``, ``encoding``,
-        ``decimal``, ``thousands``, ``missing``, ``missing_in``, ``default_missing``,
-        ``date_format``, ``dates``, ``earliest_year``, ``text`` and ``numbers``.
+        ``skip_lines``, ``footer_lines``, ``decimal``, ``thousands``, ``missing``, ``missing_in``,
+        ``default_missing``, ``date_format``, ``dates``, ``earliest_year``, ``text`` and
+        ``numbers``.
 
     Returns
     -------
@@ -255,7 +256,7 @@ def _read_file(file: Path, declared: TableFormat, selection: Selection) -> pl.Da
         return convert_columns(
             file, cells.columns, cells.get_column, declared, separator, selection
         )
-    for setting in ("header", "columns", "separator", "encoding"):
+    for setting in ("header", "columns", "separator", "encoding", "skip_lines", "footer_lines"):
         if getattr(declared, setting) not in {None, ()}:
             problem = f"{setting} does not apply to Parquet files"
             raise TableError(

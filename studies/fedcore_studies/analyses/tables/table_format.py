@@ -73,7 +73,11 @@ class TableFormat(Model):
     separator: Annotated[str, AfterValidator(_check_separator)] | None = None
     """One character, ``tab``, or ``blanks`` for any number of spaces and tabs."""
     encoding: Annotated[str, AfterValidator(_check_encoding)] | None = None
-    """By default UTF-8, or UTF-16 with a byte order mark, or else Windows-1252."""
+    """By default UTF-8."""
+    skip_lines: int | None = Field(None, ge=0)
+    """Number of lines above the header, such as a title. By default, a title is refused."""
+    footer_lines: int | None = Field(None, ge=0)
+    """Number of lines below the last record, such as totals. By default, those are refused."""
     decimal: Literal[".", ","] | None = None
     """The decimal mark."""
     thousands: Literal[".", ",", "'", " "] | None = None

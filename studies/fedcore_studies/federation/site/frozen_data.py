@@ -439,6 +439,7 @@ def _copy_columns(
         text = texts[names].write_csv(separator=separator)
         write_atomically(target, text.encode(declared.encoding or "utf-8"))
         changes |= {"header": True, "columns": (), "separator": separator}
+        changes |= {"skip_lines": None, "footer_lines": 0}  # the copy has nothing but records
     _write_format(declared.model_copy(update=changes), target)
 
 

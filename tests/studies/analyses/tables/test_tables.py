@@ -15,7 +15,7 @@ def test_tables_of_other_programs(tmp_path):
     (tmp_path / "german.csv").write_text(
         "Größe;Eintritt;Raucher\n1,75;2025-03-01;ja\n1,80;2025-03-02;nein\n", encoding="cp1252"
     )
-    table = read_table(tmp_path / "german.csv")
+    table = read_table(tmp_path / "german.csv", encoding="cp1252")
     assert table.to_dicts()[0] == {"Größe": 1.75, "Eintritt": table["Eintritt"][0], "Raucher": "ja"}
     assert table["Eintritt"].dtype == pl.Date
     (tmp_path / "quoted.csv").write_text('t,code\n"37,5",1 a\n"38,0",2\n')
@@ -199,9 +199,44 @@ def test_headers_encodings_and_default_codes(tmp_path):
     assert read(tmp_path, '\ufeff"","a, b"\r\n1,2\r\n') == {"column_1": [1], "a, b": [2]}
     assert read(tmp_path, "x\n1,5\n\n2\n") == {"x": [1.5, None, 2]}
     assert read(tmp_path, "x,y\n") == {"x": [], "y": []}
-    for encoding, settings in ("utf-16", {}), ("cp1250", {"encoding": "cp1250"}):
+    for encoding in ("utf-16", "cp1250"):
         (tmp_path / "table.csv").write_text("city\tx\nŁódź\t1\n", encoding=encoding)
-        assert read_table(tmp_path / "table.csv", **settings).rows() == [("Łódź", 1)]
+        assert read_table(tmp_path / "table.csv", encoding=encoding).rows() == [("Łódź", 1)]
+        with pytest.raises(TableError, match="is not text in UTF-8; set encoding"):
+            read_table(tmp_path / "table.csv")
+
+
+STAYS = "patient,age,days\n" + "".join(f"P{number},6{number},{number}\n" for number in range(1, 7))
+
+
+@pytest.mark.parametrize(
+    ("above", "below", "line", "settings"),
+    [
+        ("Stays in March,,\n,,\n", "", 3, {"skip_lines": 2}),
+        ("Stays\n", "", 2, {"skip_lines": 1}),
+        ("# north ward, exported in March\n\n", "", 3, {"skip_lines": 2}),
+        ("sep=,\nStays\n", "", 3, {"skip_lines": 2}),
+        ("", "Total,,21\n", 8, {"footer_lines": 1}),
+        ("", ",,\nSumme:,381,21\n,,\n", 9, {"footer_lines": 3}),
+        ("", ",,21\n", 8, {"footer_lines": 1}),
+        ("", ",,\nSource: the ward,,\n", 9, {"footer_lines": 2}),
+        ("", "Source: the ward\n", 8, {"footer_lines": 1}),
+    ],
+)
+def test_a_title_or_a_total_is_named_and_can_be_skipped(tmp_path, above, below, line, settings):
+    with pytest.raises(TableError, match=rf"line {line}\b"):
+        read(tmp_path, above + STAYS + below)
+    assert read(tmp_path, above + STAYS + below, **settings) == read(tmp_path, STAYS)
+
+
+def test_a_stated_separator_and_empty_rows_at_the_end_need_no_setting(tmp_path):
+    text = f"sep=;\r\n{STAYS.replace(',', ';')};;\n;;\n"
+    assert read(tmp_path, text) == read(tmp_path, STAYS)
+
+
+def test_a_category_may_be_called_total(tmp_path):
+    assert read(tmp_path, "hip,age\ntotal,61\npartial,70\ntotal,65\n")["age"] == [61, 70, 65]
+    assert read(tmp_path, STAYS + "Total,,21\n", footer_lines=0)["days"][-1] == 21
 
 
 def test_a_format_applies_to_parquet_files(tmp_path):
