@@ -34,3 +34,10 @@ def _assignment(text: str) -> tuple[str, str]:
             f'invalid assignment "{text}"; allowed: PATH=VALUE, for example spec.quorum.percent=100'
         )
     return path.strip(), value
+
+
+def only_value(flag: str, values: Sequence[_Parsed] | None) -> _Parsed | None:
+    """Return the value of an option that other commands let repeat, and this one does not."""
+    if values and len(values) > 1:
+        raise typer.BadParameter("this command takes only one", param_hint=flag)
+    return values[0] if values else None

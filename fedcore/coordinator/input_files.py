@@ -14,6 +14,7 @@ from tempfile import TemporaryFile
 from typing import TYPE_CHECKING, BinaryIO
 
 from fedcore._util.text import shorten
+from fedcore.aggregation.tensors.compiled_names import match_names
 from fedcore.aggregation.tensors.model_file import (
     CheckedLayout,
     StoredFile,
@@ -21,7 +22,7 @@ from fedcore.aggregation.tensors.model_file import (
     read_exactly,
     write_widened,
 )
-from fedcore.aggregation.tensors.safetensors_header import Layout, Tensor
+from fedcore.aggregation.tensors.safetensors_header import Layout
 from fedcore.aggregation.tensors.validation import PIECE_BYTES, Rejected, check_file
 from fedcore.coordinator.errors import StartupError
 from fedcore.coordinator.storage.spool import SpoolFile, Upload
@@ -106,7 +107,9 @@ def _copy_checked(path: Path, spool: Path, sha256: str | None) -> tuple[SpoolFil
 
         wide_copy = _create_nameless_file(spool)
         widened = write_widened(StoredFile(checked, copy.readinto_at), wide_copy.write)
-        return wide_copy, CheckedLayout(replace(widened.layout, lineage=checked.layout.lineage))
+        start = checked.layout
+        layout = replace(widened.layout, lineage=start.lineage, agreed=start.agreed)
+        return wide_copy, CheckedLayout(layout)
 
 
 def _create_nameless_file(folder: Path) -> SpoolFile:
@@ -139,6 +142,7 @@ def _check_totals(path: Path, layout: Layout) -> None:
 def merge_layouts(start: Layout, task: Layout) -> Layout:
     """Return the start file's layout with the task's tensor order, and its roles if it has any."""
     start = _rename_adapter(start, task)
+    start = start.renamed(match_names(start.names, task.names))
     roles = start.roles
     # A task that trains all its tensors overrules the file's roles too, which a site would refuse.
     if task.roles is not None and (task.roles or start.roles):
@@ -160,13 +164,7 @@ def _rename_adapter(start: Layout, task: Layout) -> Layout:
         saved_name = _ADAPTER_NAME.sub("", name)
         if name not in start.indices and saved_name not in task.indices:
             names[saved_name] = name
-    if names.keys().isdisjoint(start.names):
-        return start
-    tensors = [
-        Tensor(names.get(tensor.name, tensor.name), tensor.dtype, tensor.shape, 0, 0)
-        for tensor in start.tensors
-    ]
-    return start.replaced(tensors)
+    return start.renamed(names)
 
 
 def copy_with_layout(source: Upload, layout: Layout, copy: Upload) -> Upload:

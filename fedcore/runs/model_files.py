@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.checksums import checksum_file, load_checked
 from fedcore._util.files.sync import copy_atomically, link_or_copy, sync_directory, write_atomically
+from fedcore.aggregation.tensors.compiled_names import WRAPPER, plain_names
 from fedcore.aggregation.tensors.errors import InvalidHeaderError
 from fedcore.aggregation.tensors.request import REQUEST, model_file
 from fedcore.aggregation.tensors.safetensors_header import (
@@ -273,8 +274,8 @@ def _publish(checkpoint: Path, target: Path, metadata: Mapping[str, str]) -> Non
     if _has_request(checkpoint):
         write_atomically(target, _without_request(checkpoint, metadata))
         return
-    if metadata:
-        # On a full disk, a model without its metadata is better than none.
+    if metadata or _has_compiled_names(checkpoint):
+        # On a full disk, the checkpoint itself is better than none.
         with suppress(OSError, InvalidHeaderError):
             if not _has_metadata(target, checkpoint, metadata):
                 write_atomically(target, _read_with_metadata(checkpoint, metadata))
@@ -298,27 +299,38 @@ def _has_metadata(model: Path, checkpoint: Path, metadata: Mapping[str, str]) ->
 
 
 def _read_with_metadata(checkpoint: Path, metadata: Mapping[str, str]) -> Iterator[bytes]:
-    """Yield a checkpoint in pieces, with more metadata in its header."""
+    """Yield a checkpoint in pieces, with the header of a published model."""
     with checkpoint.open("rb") as file:
         prefix = file.read(PREFIX_BYTES)
         header = prefix + file.read(header_size(prefix) - PREFIX_BYTES)
-        yield Layout.from_header(header).encode(metadata)
+        yield _encode_header(Layout.from_header(header), metadata)
         while piece := file.read(_PIECE_BYTES):
             yield piece
 
 
+def _encode_header(layout: Layout, metadata: Mapping[str, str]) -> bytes:
+    return layout.renamed(plain_names(layout.names)).encode(metadata)
+
+
 def _without_request(checkpoint: Path, metadata: Mapping[str, str]) -> bytes:
     model = model_file(WeightsFile(bytearray(checkpoint.read_bytes())))
-    return model.layout.encode(metadata) + model.body[model.layout.header_bytes :]
+    return _encode_header(model.layout, metadata) + model.body[model.layout.header_bytes :]
 
 
 def _has_request(checkpoint: Path) -> bool:
     """Return whether a checkpoint also carries a strategy's next request."""
+    return f'"{REQUEST}"'.encode() in _read_header(checkpoint)
+
+
+def _has_compiled_names(checkpoint: Path) -> bool:
+    return WRAPPER.encode() in _read_header(checkpoint)
+
+
+def _read_header(checkpoint: Path) -> bytes:
     with checkpoint.open("rb") as file:
         header_length = int.from_bytes(file.read(_HEADER_LENGTH_BYTES), "little")
         # A damaged file may claim any length.
-        header = file.read(min(header_length, checkpoint.stat().st_size))
-    return f'"{REQUEST}"'.encode() in header
+        return file.read(min(header_length, checkpoint.stat().st_size))
 
 
 def describe_loading(model: Path | str) -> str:

@@ -3,6 +3,7 @@
 import os
 
 import numpy as np
+import pytest
 from safetensors.numpy import save
 
 from fedcore._util.files.fingerprint import hash_file
@@ -29,3 +30,13 @@ def test_a_start_file_that_is_overwritten_after_its_check_is_not_used(tmp_path):
     start.file.readinto_at(0, memoryview(content))
     os.close(start.file.descriptor)
     assert content == pinned
+
+
+@pytest.mark.parametrize(
+    "stored", ["body.weight", "body._orig_mod.weight", "_orig_mod.body.weight"]
+)
+@pytest.mark.parametrize("own", ["body.weight", "body._orig_mod.weight"])
+def test_a_start_file_fits_whatever_is_compiled(stored, own):
+    start = WeightsFile.encode({stored: np.zeros(1)}, {stored: "statistic"})
+    merged = merge_layouts(start.layout, WeightsFile.encode({own: np.zeros(1)}).layout)
+    assert (merged.names, merged.role(own)) == ((own,), "statistic")

@@ -8,7 +8,12 @@ from __future__ import annotations
 import glob
 import os
 import re
+from itertools import count, takewhile
 from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
 
 INDEX = "{index}"
 _NAMES = re.compile(r"\{([^{},]+(?:,[^{},]+)+)\}")
@@ -24,9 +29,10 @@ def data_of_worker(path: Path | None, index: int) -> Path | None:
 
     A list with too few names stays as it is, so the result does not exist.
     """
-    if path is None:
-        return None
+    return None if path is None else _choose_path(path, index)
 
+
+def _choose_path(path: Path, index: int) -> Path:
     def choose(listed: re.Match[str]) -> str:
         names = listed[1].split(",")
         return names[index] if index < len(names) else listed[0]
@@ -61,3 +67,15 @@ def join_paths(paths: list[Path]) -> Path:
         if re.search("[{},]", name):
             raise ValueError(f'"{name}" contains a comma or a brace; rename it')
     return parent / f"{{{','.join(names)}}}"
+
+
+def split_paths(path: Path) -> list[Path]:
+    """Return the paths that `join_paths` has joined, or those that exist for ``{index}``."""
+    listed = _NAMES.search(str(path))
+    if listed is not None:
+        indexes: Iterable[int] = range(listed[1].count(",") + 1)
+    elif INDEX in str(path):
+        indexes = takewhile(lambda index: _choose_path(path, index).exists(), count())
+    else:
+        return [path]
+    return [_choose_path(path, index) for index in indexes]

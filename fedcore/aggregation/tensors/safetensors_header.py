@@ -208,6 +208,17 @@ class Layout:
         )
         return replace(layout, header_bytes=len(layout.encode()))
 
+    def renamed(self, names: Mapping[str, str]) -> Layout:
+        """Return the layout of a file in which some tensors have new names, given by the old."""
+        if names.keys().isdisjoint(self.names):
+            return self
+        tensors = [
+            replace(tensor, name=names.get(tensor.name, tensor.name)) for tensor in self.tensors
+        ]
+        roles = self.roles and {names.get(name, name): role for name, role in self.roles.items()}
+        header_order = [names.get(name, name) for name in self.names]
+        return replace(self, roles=roles).replaced(tensors, header_order)
+
     def with_totals(self, totals: str) -> Layout:
         """Return the layout of a file with the same tensors, and other totals."""
         return replace(self, totals=totals).replaced(self.tensors)

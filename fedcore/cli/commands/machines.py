@@ -23,6 +23,7 @@ from fedcore.cli.commands.train import assign, use_data
 from fedcore.cli.error_output import fail
 from fedcore.cli.hints import HintingCommand
 from fedcore.cli.job_command import Assignments, LogFormat  # noqa: TC001 - typer reads the annotations
+from fedcore.cli.repeated_options import only_value
 from fedcore.jobs.errors import JobError
 
 app = typer.Typer()
@@ -167,12 +168,16 @@ def worker(
         ),
     ],
     data: Annotated[
-        Path | None,
+        list[Path] | None,
         typer.Option(
             metavar="PATH",
             help="Folder or file with this worker's data. {index} is replaced by its index.",
         ),
     ] = None,
+    no_data: Annotated[
+        bool,
+        typer.Option("--no-data", help="Train on what the script uses if it is given no data."),
+    ] = False,
     state_dir: Annotated[
         Path | None,
         typer.Option(
@@ -200,10 +205,12 @@ def worker(
     from fedcore.jobs.machines.worker import prepare_worker
     from fedcore.supervision.processes import COMMAND
 
+    if only_value("--data", data) and no_data:
+        raise typer.BadParameter("choose one of them", param_hint="--data / --no-data")
     use_data(data)
     try:
         parts = read_join(join)
-        start = prepare_worker(project, parts, state_dir)
+        start = prepare_worker(project, parts, state_dir, needs_data=not no_data)
     except JobError as error:
         raise typer.Exit(fail(error)) from None
     print(

@@ -22,7 +22,7 @@ from fedcore.cli.job_command import (
     open_backend,
     split_names,
 )
-from fedcore.cli.repeated_options import parse_assignments
+from fedcore.cli.repeated_options import only_value, parse_assignments
 
 app = typer.Typer()
 _Project = Annotated[
@@ -51,9 +51,11 @@ def evaluate(
         str, typer.Argument(metavar="JOB", help="Run directory, name of a job, or latest.")
     ],
     *,
-    data: Annotated[
-        Path | None,
-        typer.Option(exists=True, rich_help_panel=LOCAL, help="Evaluate on this table or folder."),
+    paths: Annotated[
+        list[Path] | None,
+        typer.Option(
+            "--data", exists=True, rich_help_panel=LOCAL, help="Evaluate on this table or folder."
+        ),
     ] = None,
     sites: Annotated[
         str,
@@ -85,6 +87,7 @@ def evaluate(
 
     Exit codes: the same as for run.
     """
+    data = only_value("--data", paths)
     site_names = split_names(sites)
     if (data is not None) == bool(site_names):  # both, or neither
         raise typer.BadParameter("choose one of them", param_hint="--data / --sites")
@@ -198,7 +201,7 @@ def export(
     ] = Path("exported-model"),
     best: Best = False,
     data: Annotated[
-        Path | None,
+        list[Path] | None,
         typer.Option(exists=True, help="Stand-in data, if the script loads any before it trains."),
     ] = None,
     project: _Project = None,
@@ -218,5 +221,6 @@ def export(
     from fedcore.cli.export import ScriptOptions
     from fedcore.cli.export import export as export_now
 
-    options = ScriptOptions(project, data, tuple(parse_assignments(assignments)), is_confirmed=yes)
+    overrides = tuple(parse_assignments(assignments))
+    options = ScriptOptions(project, only_value("--data", data), overrides, is_confirmed=yes)
     raise typer.Exit(export_now(run, output, options, best=best))

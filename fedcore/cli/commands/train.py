@@ -57,7 +57,8 @@ app = typer.Typer()
 _FORK_HELP = "Start faster by importing FedCore and PyTorch only once. Has no effect on macOS."
 _DATA_HELP = (
     "Folder or file with the data. A pattern in quotes, such as 'hospitals/*', starts a worker for "
-    "each match. {index} is replaced by each worker's index, from 0. Default: FEDCORE_DATA."
+    "each match, and so does each --data if there are several. {index} is replaced by each "
+    "worker's index, from 0. Default: FEDCORE_DATA."
 )
 _SHOWN_FOLDERS = 8
 _SIMULATE_HELP = (
@@ -87,23 +88,42 @@ def exit_after_detaching(context: typer.Context) -> None:
     raise typer.Exit(print_detached(LocalJob(run_dir, messenger)))
 
 
-def use_data(data: Path | None) -> list[Path]:
-    """Pass the path of ``--data`` on to the processes that this one starts.
+def use_data(paths: list[Path] | None, run_dir: Path | None = None) -> list[Path]:
+    """Pass the paths of ``--data`` on to the processes that this one starts.
 
-    If it is a pattern, return its matches, of which each worker gets one.
+    If there are several, or a pattern, return the data of each worker. Those of an earlier start
+    in ``run_dir`` keep their workers.
     """
-    if data is None:
+    if not paths:
         return []
-    data = data.expanduser()  # the shell leaves ~ alone within quotes
-    matches = find_matches(data) if "*" in str(data) else []
-    if not (matches or is_per_worker(data) or data.exists()):
-        raise typer.BadParameter(f"{data} does not exist; check the path", param_hint="--data")
+    paths = [path.expanduser() for path in paths]  # the shell leaves ~ alone within quotes
     try:
-        path = join_paths([match.absolute() for match in matches or [data]])
+        if len(paths) == 1 and "*" not in str(paths[0]):
+            if not is_per_worker(paths[0]):
+                _expand_data(paths[0])
+            os.environ["FEDCORE_DATA"] = str(paths[0].absolute())
+            return []
+        matches = [match for path in paths for match in _expand_data(path)]
+        as_given = {Path(os.path.abspath(match)): match for match in matches}  # noqa: PTH100 - it keeps links
+        if len(as_given) < len(matches):
+            raise typer.BadParameter("it names a path twice", param_hint="--data")
+        folders = list(as_given)
+        if run_dir is not None and run_dir.is_dir():
+            from fedcore.jobs.local.data_owners import keep_owners
+
+            folders = keep_owners(folders, run_dir)
+        os.environ["FEDCORE_DATA"] = str(join_paths(folders))
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--data") from None
-    os.environ["FEDCORE_DATA"] = str(path)
-    return matches
+    return [as_given[folder] for folder in folders[: len(matches)]]
+
+
+def _expand_data(path: Path) -> list[Path]:
+    """Return a pattern's matches, or the path itself. Raise ValueError if there is no such data."""
+    matches = find_matches(path) if "*" in str(path) else []
+    if not (matches or path.exists()):
+        raise ValueError(f"{path} does not exist; check the path")
+    return matches or [path]
 
 
 def _with_worker_for_each(
@@ -192,7 +212,7 @@ def validate(
         ),
     ] = False,
     data: Annotated[
-        Path | None, typer.Option(metavar="PATH", help="With --try: the data, as for run.")
+        list[Path] | None, typer.Option(metavar="PATH", help="With --try: the data, as for run.")
     ] = None,
 ) -> None:
     """Check job files without running them.
@@ -203,7 +223,7 @@ def validate(
     """
     from fedcore.cli.validate import validate as validate_now
 
-    if data is not None and not trial:
+    if data and not trial:
         raise typer.BadParameter("only --try reads data", param_hint="--data")
     use_data(data)
     raise typer.Exit(
@@ -233,7 +253,7 @@ def run(
         ),
     ] = None,
     data: Annotated[
-        Path | None, typer.Option(metavar="PATH", rich_help_panel=LOCAL, help=_DATA_HELP)
+        list[Path] | None, typer.Option(metavar="PATH", rich_help_panel=LOCAL, help=_DATA_HELP)
     ] = None,
     workers: Annotated[
         int | None, typer.Option(help="Number of workers (spec.workers.replicas).")
@@ -388,7 +408,7 @@ def run(
         raise typer.Exit(_submit(context, request, view_options, detach=detach, as_json=json))
 
     # On this computer, this very process carries out the run, or a copy of it in the background.
-    matches = use_data(data)
+    matches = use_data(data, run_dir)
     if matches:
         overrides = _with_worker_for_each(matches, overrides)
     if matches and not quiet and log_format == "text":

@@ -40,9 +40,15 @@ def _leads_to(value: str, data: Path, code: Path) -> bool:
 
 def _may_read_variable(entrypoint: str, code: Path) -> bool:
     """Return whether a project names `DATA_VARIABLE`, or runs installed code that might."""
-    files = [
-        path for path in walk_project(code, ignored_code=True) if path.suffix in _CODE_SUFFIXES
-    ]
-    names = {path.relative_to(code).as_posix() for path in files}
+    names = {path.relative_to(code).as_posix() for path in _list_code(code)}
     is_known = has_entrypoint(names, entrypoint) or is_own_code(entrypoint)
-    return not is_known or any(DATA_VARIABLE.encode() in path.read_bytes() for path in files)
+    return not is_known or names_data_variable(code)
+
+
+def names_data_variable(code: Path) -> bool:
+    """Return whether a file of a project names `DATA_VARIABLE`."""
+    return any(DATA_VARIABLE.encode() in path.read_bytes() for path in _list_code(code))
+
+
+def _list_code(code: Path) -> list[Path]:
+    return [path for path in walk_project(code, ignored_code=True) if path.suffix in _CODE_SUFFIXES]

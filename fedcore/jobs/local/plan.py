@@ -205,6 +205,11 @@ def _check_each_worker_has_data(data: Path | None, workers: int) -> None:
         assert path is not None
         if path.exists():
             continue
+        if is_per_worker(path):  # the list has ended
+            raise JobError(
+                f"worker {index} has no data, because the run has only {count(index, 'folder')}; "
+                "to add one, run the job again with its --run-dir, and all folders as --data"
+            )
         remedy = f"{INDEX} counts from 0; for other names, use a pattern such as 'hospitals/*'"
         if index > 0:
             remedy = f"add it, or run {count(index, 'worker')} with --workers {index}"

@@ -12,6 +12,7 @@ from fedcore._util.text import count
 from fedcore.engine.membership import silence_seconds
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.local.code_identity import identify_code
+from fedcore.jobs.local.data_use import names_data_variable
 from fedcore.jobs.local.environment import DATA_VARIABLE, data_directory, worker_variables
 from fedcore.jobs.local.job_files import find_job_file, read_project
 from fedcore.spec.loading import InvalidJobError, check_draft
@@ -33,13 +34,15 @@ class WorkerStart(NamedTuple):
     state_dir: Path
 
 
-def prepare_worker(project: Path, join: Join, state_dir: Path | None) -> WorkerStart:
+def prepare_worker(
+    project: Path, join: Join, state_dir: Path | None, *, needs_data: bool = True
+) -> WorkerStart:
     """Check a project and its data, store the worker's token, and return how to start the worker.
 
     Raises
     ------
     JobError
-        The job is invalid, the data does not exist, or the state directory cannot be written.
+        The job is invalid, its data is missing, or the state directory cannot be written.
     """
     file = find_job_file(project)
     try:
@@ -52,6 +55,12 @@ def prepare_worker(project: Path, join: Join, state_dir: Path | None) -> WorkerS
     data = data_of_worker(data_directory(spec), join.index)
     if data is not None and not data.exists():
         raise JobError(f"{data} does not exist; name this worker's data with --data")
+    # Such a script may fall back on sample data, as the templates do, and the job would succeed.
+    if data is None and needs_data and spec.task.script and names_data_variable(job_dir):
+        raise JobError(
+            f"the script reads {DATA_VARIABLE}, but this worker has no data; pass --data PATH, or "
+            "--no-data to train on what the script uses without"
+        )
 
     state_dir = (state_dir or _default_state_dir(job.metadata.name, join)).absolute()
     options = {

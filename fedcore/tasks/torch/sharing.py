@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 import xxhash
 from torch import Tensor, nn
 
+from fedcore.aggregation.tensors.compiled_names import with_own_names
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 from fedcore.tasks.torch.shards import gather_shards, is_sharded, own_shard
 from fedcore.tasks.torch.state import (
@@ -103,6 +104,7 @@ class TensorSharing:
         TaskSetupError
             The weights are not the tensors that are sent.
         """
+        weights = with_own_names(weights, dict.fromkeys(self.sent))
         is_partial = self._share != "all"
         # `to_state` checks the names of a whole model, but cannot know those of a part.
         if is_partial:

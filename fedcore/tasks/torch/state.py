@@ -9,6 +9,7 @@ import torch
 import xxhash
 from torch import Tensor, nn
 
+from fedcore.aggregation.tensors.compiled_names import with_own_names
 from fedcore.tasks.errors import TaskSetupError
 
 if TYPE_CHECKING:
@@ -105,7 +106,7 @@ def to_state(module: nn.Module, weights: Weights, *, partial: bool = False) -> N
     [1.0, 2.0]
     """
     tensors = named_tensors(module)
-    state = {name: _to_tensor(array) for name, array in weights.items()}
+    state = {name: _to_tensor(array) for name, array in with_own_names(weights, tensors).items()}
 
     values_by_id = {}
     for name, value in state.items():

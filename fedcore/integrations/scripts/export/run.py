@@ -17,6 +17,7 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.text import first_names
+from fedcore.aggregation.tensors.compiled_names import with_own_names
 from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.engine.welcome import make_welcome
@@ -157,7 +158,9 @@ def _check_agreed_values(task: ScriptTask, of_model: AgreedValues) -> None:
 
 
 def _finish(task: ScriptTask, weights: Weights) -> ExportedModel:
-    mismatch = find_mismatch(task.initial_weights(seed=0), weights)
+    own = task.initial_weights(seed=0)
+    weights = with_own_names(weights, own)
+    mismatch = find_mismatch(own, weights)
     if mismatch is not None:
         raise ExportError(
             f"the script's model and the global model differ in the tensor {mismatch!r}; use the "

@@ -79,9 +79,9 @@ def _cut_margins(file: Path, text: str, declared: TableFormat) -> tuple[str, str
         if any(line.strip() for line in first_lines[:titles]):
             skipped = start + titles
             raise TableError(
-                "the table seems to have a title above its header; set skipLines in its format file",
-                f"cannot read {file}: its header seems to be line {skipped + 1}, below a title; set "
-                f"skipLines: {skipped} in {find_format_file(file)}, or skipLines: 0 if it has none",
+                "the table seems to begin with a title; set skipLines in its format file",
+                f"cannot read {file}: its header seems to be line {skipped + 1}, below a title; "
+                f"set skipLines: {skipped} in {find_format_file(file)}, or 0 if it has no title",
             )
     return "\n" * start + "\n".join(lines[start:end]), separator
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import csv
 import math
 import re
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 import polars as pl
@@ -28,20 +29,21 @@ _MIN_SUMMED_ROWS = 5
 
 def count_title_lines(lines: Sequence[str], separators: str) -> int:
     """Return how many of a file's first lines seem to come before its header."""
-    for separator in separators:
-        try:
-            records = [next(csv.reader([line], delimiter=separator), []) for line in lines]
-        except csv.Error:
-            continue
-        for position, record in enumerate(records[:-1]):
-            following = records[position + 1]
-            if not _may_be_header(record) or len(following) != len(record):
-                continue
-            if position == 0:
-                return 0
-            if all(_may_be_title(earlier, record) for earlier in records[:position]):
-                return position
-    return 0
+    headers = [_find_header(lines, separator) for separator in separators]
+    return min((position for position in headers if position is not None), default=0)
+
+
+def _find_header(lines: Sequence[str], separator: str) -> int | None:
+    """Return the position of the header if this is the separator, or None if no line is one."""
+    try:
+        records = [next(csv.reader([line], delimiter=separator), []) for line in lines]
+    except csv.Error:
+        return None
+    for position, (record, following) in enumerate(pairwise(records)):
+        is_header = _may_be_header(record) and len(following) == len(record)
+        if is_header and all(_may_be_title(earlier, record) for earlier in records[:position]):
+            return position
+    return None
 
 
 def _may_be_header(record: list[str]) -> bool:

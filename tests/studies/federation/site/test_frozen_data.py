@@ -60,11 +60,13 @@ def export(tmp_path, rows, layout="semicolons", **rules):
         settings += "numbers: [age, dose]"
         parts = []
     elif layout == "no header":
-        settings += f"columns: {NAMES}\nencoding: cp1252"
+        settings += f"columns: {NAMES}"
         parts = [rows]
     elif layout == "folder":
         path = folder
         parts = [[NAMES, *rows[:-2]], [NAMES, *rows[-2:]]]
+    if parts:
+        settings += "\nencoding: cp1252"
     for index, part in enumerate(parts):
         with (folder / f"site-{index}.csv").open("w", encoding="cp1252") as file:
             csv.writer(file, delimiter="\t" if layout == "tabs" else ";").writerows(part)
