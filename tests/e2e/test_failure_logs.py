@@ -7,7 +7,7 @@ import json
 import re
 from urllib.parse import urlsplit
 
-import boto3
+import botocore.session
 import pytest
 import yaml
 
@@ -167,7 +167,7 @@ def test_nor_does_the_coordinators_volume(fedjob, name, numpy_worker_image):
 
 @pytest.mark.parametrize("name", ["import", "round"])
 def test_nor_does_its_bucket(fedjob, store, name):
-    client = boto3.client("s3")
+    client = botocore.session.Session().create_client("s3")
     listing = client.list_objects_v2(Bucket=BUCKET, Prefix=f"{fedjob.namespace}/{name}/")
     objects = [client.get_object(Bucket=BUCKET, Key=one["Key"]) for one in listing["Contents"]]
     contents = b"".join(one["Body"].read() for one in objects)
