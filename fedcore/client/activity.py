@@ -71,6 +71,8 @@ class Abilities:
     private: bool = False
     agreed: dict[str, str] | None = None
     """See `fedcore.protocol.messages.Hello.agreed`."""
+    settings: dict[str, str] | None = None
+    """See `fedcore.protocol.messages.Hello.settings`."""
     samples_unknown: bool = False
     """See `fedcore.protocol.messages.Hello.samples_unknown`."""
     eval_samples_unknown: bool = False

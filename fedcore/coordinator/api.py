@@ -298,8 +298,9 @@ class Api:
         if hello.code and self._code and hello.code != self._code:
             raise RpcFaultError(
                 FaultCode.BAD_REQUEST,
-                f"the code of {hello.name} differs from the coordinator's; copy the project to its "
-                "machine again, or if you have edited the coordinator's, restart the coordinator",
+                f"the code of {hello.name} differs from the coordinator's; if you have edited it "
+                "during the run, stop and resume the job, so that all workers get the edit; on "
+                "another machine, copy the project again",
             )
 
     def _record_refused_registration(

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from fedcore._util.text import first_names
 from fedcore.protocol.idle_time import IdleCause
 from fedcore.protocol.reasons import FullWork, Uncompressed
+from fedcore.runs.caveat_sentences import describe_worker_caveats
 
 if TYPE_CHECKING:
     from fedcore.protocol.idle_time import IdleTime
@@ -76,6 +77,7 @@ def describe_speed(summary: RunSummary) -> list[str]:
     sentences = []
     if summary.idle is not None:
         sentences.append(describe_idle_time(summary.idle, summary.idle.worker))
+    sentences += [sentence for _, sentence in describe_worker_caveats(summary.speed_remarks)]
     sentences += [_UNCOMPRESSED[cause] for cause in summary.uncompressed]
     if summary.balancing_saves_percent is not None:
         sentences.append(

@@ -42,6 +42,7 @@ from fedcore.protocol.events import (
     SumMade,
     UpdateReceived,
     VersionEvaluated,
+    WorkerAdvised,
     WorkerRegistered,
     WorkerWarned,
 )
@@ -157,6 +158,7 @@ class RunState:
     """The workers that are missing from a final evaluation, by name."""
     unfinished: dict[str, str] = field(default_factory=dict)
     """Workers that could not finish, with the reason."""
+    speed_remarks: dict[Caveat, None] = field(default_factory=dict)
     caveats: dict[Caveat, None] = field(default_factory=dict)
     """What workers have noticed, oldest first."""
     delivered: set[str] = field(default_factory=set)
@@ -357,6 +359,8 @@ class RunState:
                 self.failed_evaluations[event.worker] = event
             case FinishFailed():
                 self.unfinished[event.worker] = event.reason
+            case WorkerAdvised():
+                self.speed_remarks[event.remark] = None
             case WorkerWarned():
                 self.caveats[event.caveat] = None  # the dict serves as an ordered set
             case ModelDelivered():
@@ -467,6 +471,7 @@ class RunState:
         if event.reason in EARLY_STOPS:
             self.stopped_early = True
         self.unfinished = {}
+        self.speed_remarks = {}
         # Keep only the caveats about past rounds. The others may have been fixed in the code; if
         # not, the workers report them again.
         self.caveats = {caveat: None for caveat in self.caveats if caveat.rule.is_about_a_round}

@@ -206,6 +206,8 @@ class RunSummary(_SummaryModel):
     workers_unfinished: dict[str, str] = {}
     caveats: list[Caveat] = []
     """What workers have noticed, oldest first."""
+    speed_remarks: list[Caveat] = []
+    """What they have noticed that only costs time."""
     stated_caveats: list[str] = []
     """In a summary that is made from a job's status: the coordinator's sentences about all flaws,
     in place of the keys from which it has made them."""
@@ -574,6 +576,11 @@ def _add_workers(summary: RunSummary, state: RunState) -> None:
         summary.caveats = [
             caveat.model_copy(update={"worker": state.display_name(caveat.worker)})
             for caveat in state.caveats
+        ]
+    if state.speed_remarks:
+        summary.speed_remarks = [
+            remark.model_copy(update={"worker": state.display_name(remark.worker)})
+            for remark in state.speed_remarks
         ]
     if state.workers_with_state:
         summary.workers_with_state = state.workers_with_state

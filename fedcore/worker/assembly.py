@@ -180,7 +180,7 @@ def assemble(
     # 4. Saved work is used only by a process for which all of this is the same.
     def identify() -> object:
         abilities = client.abilities
-        code = [options.entrypoint, gate.identify_code()]
+        code = [options.entrypoint, gate.identify_code(), *(abilities.settings or {}).items()]
         data = [options.data_dir, abilities.samples, abilities.eval_samples, abilities.fingerprint]
         return [client.run_id, welcome.terms, upload.clip_norm, code, data]
 

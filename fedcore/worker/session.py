@@ -520,6 +520,7 @@ class Session:
                 private=self._abilities.private,
                 sum_format=SUM_FORMAT,
                 code=options.code or None,
+                settings=self._abilities.settings,
                 totals=self.totals,
             )
         except ValidationError as error:

@@ -7,7 +7,6 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
-from fedcore.protocol.caveats import CaveatKind
 from fedcore.tasks.errors import TaskRefusedError
 from support.caveats import workers_by_kind
 from tests.reference.jobs import Faults, Scenario
@@ -239,12 +238,15 @@ def test_sites_must_have_the_same_tokenizer(tmp_path, change, name):
     assert f'differ in "{name}"' in outcome.record.summary["message"]
 
 
-def test_options_that_the_job_takes_over_are_turned_off_and_named(tmp_path):
+def test_options_that_the_job_takes_over_are_turned_off_and_named(tmp_path, capfd):
     options = "options |= {'load_best_model_at_end': True, 'eval_strategy': 'epoch', 'save_strategy': 'epoch'}"  # noqa: E501
     train = TRAIN.replace("fedcore.", "trainer.args.push_to_hub = True\nfedcore.")
     outcome = run(tmp_path, LANGUAGE + options + train + "trainer.push_to_hub()")
     summary = outcome.record.summary
-    assert set(workers_by_kind(summary)) == {CaveatKind.NO_UPLOAD, CaveatKind.NO_BEST_MODEL}
+    assert not workers_by_kind(summary)
+    log = capfd.readouterr().err
+    assert "option=push_to_hub" in log
+    assert "option=load_best_model_at_end" in log
     assert not summary["workers_unfinished"]
 
 

@@ -9,7 +9,6 @@ from fedcore.reporting.advice import describe_speed
 from fedcore.runs.caveats import describe_caveats
 from fedcore.runs.participation import Participation
 from fedcore.runs.summary import RunSummary
-from support.caveats import workers_by_kind
 from support.events import make_event
 from tests.reference import harness
 from tests.reference.jobs import BASE, Faults, Scenario
@@ -152,7 +151,6 @@ def test_a_worker_that_saves_too_slowly_is_named(tmp_path, monkeypatch):
         raising=False,
     )
     summary = run(tmp_path, {})
-    assert workers_by_kind(summary.to_json()) == {
-        "rare_checkpoints": [f"worker-{index}" for index in range(4)]
-    }
-    assert "saved checkpoints less often" in " ".join(describe_caveats(summary))
+    assert not describe_caveats(summary)
+    assert len(summary.speed_remarks) == 4
+    assert "saved checkpoints less often" in " ".join(describe_speed(summary))

@@ -15,7 +15,7 @@ from typing import Literal
 
 NOTES_VARIABLE = "FEDCORE_NOTES_FILE"
 
-NoteKind = Literal["metric_dropped", "code_edited", "task_warning", "must_agree", "failed", "ended"]
+NoteKind = Literal["metric_dropped", "task_warning", "must_agree", "failed", "ended"]
 
 
 def leave_note(kind: NoteKind, text: str = "", file: str = "") -> None:

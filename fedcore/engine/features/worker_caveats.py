@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore.engine.feature import Feature
-from fedcore.protocol.caveats import CaveatKind, CaveatList
-from fedcore.protocol.events import WorkerWarned
+from fedcore.protocol.caveats import ON_SPEED, CaveatKind, CaveatList
+from fedcore.protocol.events import WorkerAdvised, WorkerWarned
 
 if TYPE_CHECKING:
     from fedcore.engine.membership import Worker
@@ -50,11 +50,16 @@ class WorkerCaveats(Feature):
             key = (worker.index, caveat.kind, about_round)
             if key not in self._recorded and self._matters(caveat.kind):
                 self._recorded.add(key)
-                event = WorkerWarned(worker=worker.name, kind=caveat.kind, values=values or None)
-                self.state.record(event)
+                self.state.record(_make_event(worker.name, caveat.kind, values))
 
     def _matters(self, kind: CaveatKind) -> bool:
         spec = self.state.spec
         if kind is CaveatKind.STREAM_WEIGHT:
             return spec.workers.trainers > 1 and not spec.aggregation.has_equal_weights
         return True
+
+
+def _make_event(worker: str, kind: CaveatKind, values: list[str]) -> WorkerAdvised | WorkerWarned:
+    if kind in ON_SPEED:
+        return WorkerAdvised(worker=worker, kind=kind)
+    return WorkerWarned(worker=worker, kind=kind, values=values or None)

@@ -16,7 +16,7 @@ from random import Random
 from typing import TYPE_CHECKING, Protocol, assert_never
 
 from fedcore._util.process.addresses import ALL_INTERFACES
-from fedcore._util.process.notes import NOTES_VARIABLE, leave_note
+from fedcore._util.process.notes import NOTES_VARIABLE
 from fedcore._util.process.ports import LOOPBACK
 from fedcore.jobs.local.code_identity import identify_code
 from fedcore.jobs.local.credentials import RunCredentials
@@ -326,8 +326,8 @@ class _Runner:
             variables["FEDCORE_STOP_SECONDS"] = str(_STOP_SECONDS)
             variables["FEDCORE_LOCAL_WORKER"] = "1"  # it shares the GPUs with the other workers
             variables[NOTES_VARIABLE] = str(logs.absolute() / f"{name}{NOTES_SUFFIX}")
-            if start.attempt > 1 and identify_code(plan.job.spec, plan.job_dir) != self._code:
-                leave_note("code_edited", file=variables[NOTES_VARIABLE])
+            # The coordinator refuses a worker that would start with edited code.
+            arguments.append(f"--code={identify_code(plan.job.spec, plan.job_dir) or ''}")
             if name in self._slowdowns:
                 variables["FEDCORE_SLOW"] = str(self._slowdowns[name])
 

@@ -11,7 +11,6 @@ import pytest
 from fedcore._util.process.launcher import Launcher
 from fedcore.jobs.local.runner import Plan, _Runner
 from fedcore.runs.directory import open_run_directory
-from fedcore.runs.worker_notes import find_notes
 from fedcore.spec.loading import load_job
 from fedcore.supervision.supervisor import StartProcess
 from support.checkpoints import write_checkpoint
@@ -110,17 +109,21 @@ def test_coordinator_that_died_behind_its_last_word_leaves_the_newest_model_and_
         assert (run / "updates.csv").read_text().count("\n") == 1
 
 
-@pytest.mark.parametrize(("edit", "workers"), [("", []), ("RATE = 100", ["worker-0"])])
-def test_a_worker_that_starts_with_edited_code_is_named(tmp_path, monkeypatch, edit, workers):
+@pytest.mark.parametrize("edit", ["", "RATE = 100"])
+def test_a_worker_tells_the_coordinator_which_code_it_starts_with(tmp_path, monkeypatch, edit):
+    started = []
     (tmp_path / "job.yaml").write_text(JOB)
     (tmp_path / "steps.py").write_text("RATE = 1\n")
     job = load_job(tmp_path / "job.yaml")
     with closing(open_run_directory(job, tmp_path / "run", tmp_path)) as directory:
         with closing(_Runner(Plan(job, tmp_path, directory, 1, 2), View(), Launcher())) as runner:
-            monkeypatch.setattr(runner.monitor, "start", lambda *_, **__: None)
+            monkeypatch.setattr(
+                runner.monitor, "start", lambda _, words, *__, **___: started.extend(words)
+            )
             (tmp_path / "steps.py").write_text("RATE = 1\n" + edit)
             runner._start(StartProcess("worker-0", attempt=2))
-        assert [note.worker for note in find_notes(directory.logs, "code_edited")] == workers
+        [code] = [word for word in started[0][1] if word.startswith("--code=modules=")]
+        assert (code != f"--code={runner._code}") == bool(edit)
 
 
 def test_the_end_of_a_long_run_takes_little_memory(runner, tmp_path):

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedcore._util.files.project import is_tool_folder
+from fedcore.integrations.scripts.opened_files import list_written, watch_savers
 from fedcore.protocol.caveats import CaveatKind, CaveatList
 
 if TYPE_CHECKING:
@@ -39,7 +40,8 @@ def choose_marker_tensor(sizes: Mapping[str, int]) -> str | None:
 
 
 class SavedModels:
-    """Watches the files in the working directory, and below the paths among ``arguments``.
+    """Watches the files in the working directory, those below the paths among ``arguments``,
+    and any others that the script is seen to write.
 
     ``read_marker`` returns the marker of the model as it is now.
     """
@@ -49,6 +51,7 @@ class SavedModels:
         paths = [Path(argument.rpartition("=")[2]) for argument in arguments]
         outside = [path for path in paths if path.is_absolute() or ".." in path.parts]
         self._roots = [Path.cwd(), *(path.absolute() for path in outside)]
+        watch_savers()
         self._stamps = dict(self._list_files())
         self._global_marker = read_marker()
         self._local_markers: list[bytes] = []
@@ -127,6 +130,10 @@ class SavedModels:
 
     def _list_files(self) -> Iterator[tuple[Path, tuple[int, int]]]:
         """Yield the path and the stamp of each file, those near the top first."""
+        for path in list_written():
+            with suppress(OSError):
+                if path.is_file():
+                    yield path, file_stamp(path)
         queue = list(self._roots)
         # The queue grows while it is read.
         for folder in islice(queue, _MAX_FOLDERS):

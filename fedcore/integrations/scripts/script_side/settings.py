@@ -2,8 +2,8 @@
 
 A ``state_dict`` mixes what training has changed with settings, such as the learning rate. So the
 client state also has the settings with which the script has reached its loop. If a later process
-gets there with others, and its code or arguments have changed, the user has edited them. If these
-are the same, the script may just as well have loaded a checkpoint of its own.
+gets there with others, and its code, arguments or settings files have changed, the user has edited
+them. If these are the same, the script has loaded a checkpoint of its own.
 """
 
 from __future__ import annotations
@@ -11,16 +11,17 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.process.log import log_event
+from fedcore.integrations.scripts.opened_files import read_settings
 from fedcore.integrations.scripts.script_side import link
 from fedcore.integrations.scripts.script_side.loaders import is_torch
 from fedcore.integrations.scripts.script_side.schedules import reacts_to_metric, without_schedules
-from fedcore.protocol.caveats import CaveatKind
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     _Settings = dict[Any, Any]
-    _Origin = tuple[str, _Settings]
+    _Origin = tuple[str, _Settings] | tuple[str, _Settings, dict[str, str]]
+    """The checksum of the code, the settings, and the checksums of any settings files."""
 
 _NO_SETTINGS = {"params", "best", "num_bad_epochs", "cooldown_counter", "last_epoch", "_last_lr"}
 """The parameters of an optimizer, and the progress of a ``ReduceLROnPlateau``."""
@@ -32,12 +33,15 @@ class InitialSettings:
     def __init__(self, settings: _Settings) -> None:
         job = link.process.job
         self._code = "" if job is None else job.code
+        self._files = read_settings()
         self._own = settings
         self._applied = settings
         """Its own, or those of an earlier process if `find_edits` has found the same code."""
 
     def save(self) -> _Origin:
         """Return what a later process compares its settings with."""
+        if self._files:
+            return self._code, self._applied, self._files
         return self._code, self._applied
 
     def find_edits(self, saved: _Origin, restored: Mapping[Any, Any]) -> _Settings:
@@ -45,23 +49,30 @@ class InitialSettings:
 
         ``saved`` is what `save` returned in the process that stored the restored settings.
         """
-        old_code, old = saved
+        old = saved[1]
         changed = {
             name: new for name, new in self._own.items() if name not in old or new != old[name]
         }
-        # If the code or its arguments have changed, take the differences for edits.
-        if old_code != self._code:
+        if self._is_edited(saved):
             return {
                 name: _merge(name, restored.get(name), old.get(name), new)
                 for name, new in changed.items()
             }
 
-        # Otherwise keep the restored settings, and only warn. The differences may come from an
-        # edited configuration file, but just as well from an old checkpoint that the script loads.
+        # Keep the restored settings, as a process would that had not been restarted.
         self._applied = old
-        if any(new != restored.get(name) for name, new in changed.items()):
-            link.process.loop.report.caveats.add(CaveatKind.OTHER_SETTINGS)
+        for name, new in changed.items():
+            if new != restored.get(name):
+                log_event("setting_kept", setting=name, saved=restored.get(name), at_start=new)
         return {}
+
+    def _is_edited(self, saved: _Origin) -> bool:
+        """Return whether the code, its arguments or a settings file have changed since."""
+        old_files = saved[2] if len(saved) == 3 else {}
+        # Ask again, because the script may have written one of these files meanwhile.
+        files = read_settings()
+        has_other_file = any(files.get(name, old) != old for name, old in old_files.items())
+        return saved[0] != self._code or has_other_file
 
 
 def _merge(name: Any, saved: Any, old_start: Any, new_start: Any) -> Any:

@@ -19,6 +19,7 @@ from transformers import EarlyStoppingCallback, Trainer, TrainerCallback
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 from transformers.trainer_pt_utils import find_batch_size
 
+from fedcore._util.process.log import log_event
 from fedcore.integrations.scripts.script_side.passes import TrainingData
 from fedcore.integrations.scripts.trainers.reference_model import ReferenceCheck
 from fedcore.integrations.scripts.trainers.training import (
@@ -37,7 +38,6 @@ from fedcore.integrations.scripts.trainers.training import (
     worker_folder,
 )
 from fedcore.metrics import ratio
-from fedcore.protocol.caveats import CaveatKind, CaveatList
 from fedcore.tasks import Evaluated
 from fedcore.tasks.labels import Labels, find_labels
 
@@ -64,8 +64,8 @@ def federate(trainer: Any, options: dict[str, Any]) -> None:
         _check_options(trainer, resume_from_checkpoint)
         if trainer.lr_scheduler is None:
             _stretch_schedule(args)
-        caveats = _turn_off_options(trainer)
-        epochs = _TransformersEpochs(trainer, options, caveats)
+        _turn_off_options(trainer)
+        epochs = _TransformersEpochs(trainer, options)
         # Put our callback second: after the Trainer's own flow callback, but before those that show
         # or store the epoch.
         trainer.callback_handler.callbacks.insert(1, epochs)
@@ -111,17 +111,17 @@ def _stretch_schedule(args: Any) -> None:
         args.max_steps = job.steps
 
 
-def _turn_off_options(trainer: Any) -> CaveatList:
-    """Turn off the options that the job takes over, and return the caveats that say so."""
-    caveats = CaveatList()
+def _turn_off_options(trainer: Any) -> None:
+    """Turn off the options that the job takes over."""
     if trainer.args.push_to_hub:
         trainer.args.push_to_hub = False
         trainer.push_to_hub = lambda *_args, **_kwargs: None  # such scripts also call it at the end
-        caveats.add(CaveatKind.NO_UPLOAD)
+        why = "each worker would publish its local models"
+        log_event("option_turned_off", option="push_to_hub", why=why)
     if trainer.args.load_best_model_at_end:
         trainer.args.load_best_model_at_end = False
-        caveats.add(CaveatKind.NO_BEST_MODEL)
-    return caveats
+        why = "the run's best.safetensors is the best by spec.evaluation.metric"
+        log_event("option_turned_off", option="load_best_model_at_end", why=why)
 
 
 def _schedules(trainer: Any) -> list[Schedule]:
@@ -176,10 +176,9 @@ class _TransformersTraining(Training):
 class _TransformersEpochs(TrainerCallback):  # type: ignore[misc]  # transformers is not installed for the type checker
     """Runs all epochs of the job in place of the Trainer's first one."""
 
-    def __init__(self, trainer: Any, options: dict[str, Any], caveats: CaveatList) -> None:
+    def __init__(self, trainer: Any, options: dict[str, Any]) -> None:
         self._trainer = trainer
         self._options = options
-        self._caveats = caveats
         self._schedules = _schedules(trainer)
         self._original_run_epoch = trainer._run_epoch
         self._original_training_step = trainer.training_step
@@ -207,7 +206,6 @@ class _TransformersEpochs(TrainerCallback):  # type: ignore[misc]  # transformer
             samples=None if is_stream else trainer.num_examples(loader),
             evaluate=None if trainer.eval_dataset is None else lambda: _evaluate(trainer),
         )
-        training.report.caveats.extend(self._caveats)
 
         callbacks = trainer.callback_handler
         is_first_epoch = True
