@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 import yaml
-from PIL import Image
+from PIL import ExifTags, Image
 from pycocotools.coco import COCO
 from pycocotools.cocoeval import COCOeval
 from safetensors.torch import load_file
@@ -204,3 +204,19 @@ def test_an_unknown_class_and_16_bits_are_refused(tmp_path, data):
     Image.fromarray(np.full((4, 4), 1000, np.uint16)).save(site / "deep.png")
     with pytest.raises(ValueError, match="more than 8 bits"):
         data.read_image(site / "deep.png")
+
+
+def test_boxes_belong_to_the_upright_image(tmp_path, data):
+    exif = Image.Exif()
+    exif[ExifTags.Base.Orientation] = 6
+    Image.new("RGB", (60, 40)).save(tmp_path / "1.jpg", exif=exif)
+
+    def read(width, height):
+        image = {"id": 1, "file_name": "1.jpg", "width": width, "height": height}
+        coco = {"categories": [], "images": [image], "annotations": []}
+        (tmp_path / "annotations.json").write_text(json.dumps(coco), "utf-8-sig")
+        return data.CocoImages(tmp_path, held_out=data.is_held_out(image))[0][0]
+
+    assert read(40, 60).shape == (3, 60, 40)
+    with pytest.raises(ValueError, match=r"size \(40, 60\), not \(60, 40\)"):
+        read(60, 40)

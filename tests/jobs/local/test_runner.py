@@ -122,7 +122,7 @@ def test_a_worker_tells_the_coordinator_which_code_it_starts_with(tmp_path, monk
             )
             (tmp_path / "steps.py").write_text("RATE = 1\n" + edit)
             runner._start(StartProcess("worker-0", attempt=2))
-        [code] = [word for word in started[0][1] if word.startswith("--code=modules=")]
+        [code] = [word for word in started if word.startswith("--code=modules=")]
         assert (code != f"--code={runner._code}") == bool(edit)
 
 

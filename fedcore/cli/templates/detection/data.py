@@ -1,6 +1,7 @@
 """Images with annotations in COCO's format, and made-up ones."""
 
 import json
+import math
 import zlib
 from collections import defaultdict
 
@@ -30,8 +31,10 @@ class CocoImages(torch.utils.data.Dataset):
                 raise ValueError(f"the class {name!r} is not in LABELS; add it in model.py")
             if annotation["image_id"] not in image_ids:
                 raise ValueError(f"{folder} lists no image with the id {annotation['image_id']!r}")
-            left, top, width, height = annotation["bbox"]
+            left, top, width, height = map(float, annotation["bbox"])
             box = [left, top, left + width, top + height]
+            if not all(map(math.isfinite, box)):
+                raise ValueError(f"{folder} has the bbox {box} for image {annotation['image_id']}")
             is_crowd = bool(annotation.get("iscrowd"))
             self.annotations[annotation["image_id"]].append((box, label_of_name[name], is_crowd))
 
@@ -52,7 +55,7 @@ def check_size(path, image):
     with Image.open(path) as file:
         lies_on_its_side = file.getexif().get(ExifTags.Base.Orientation, 1) >= 5
         size = file.size[::-1] if lies_on_its_side else file.size
-    listed = (image.get("width") or size[0], image.get("height") or size[1])
+    listed = (int(image.get("width") or size[0]), int(image.get("height") or size[1]))
     if listed != size:
         raise ValueError(f"a viewer shows {path} with the size {size}, not {listed} as listed")
 
