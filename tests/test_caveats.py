@@ -15,11 +15,12 @@ from fedcore.jobs.kubernetes.snapshot import take_snapshot
 from fedcore.jobs.kubernetes.status_summary import summarize_status
 from fedcore.jobs.sweep.plan import SweepRun
 from fedcore.jobs.sweep.table import describe_run
-from fedcore.protocol.caveats import RULES, CaveatKind, CaveatList, Release
+from fedcore.protocol.caveats import ON_SPEED, RULES, CaveatKind, CaveatList, Release
 from fedcore.protocol.events import WorkerWarned
 from fedcore.protocol.messages import UpdateReport
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import EVENTS, JOB
+from fedcore.reporting.advice import describe_speed
 from fedcore.reporting.report_page import report_page
 from fedcore.reporting.views.final_message import final_lines
 from fedcore.reporting.views.live_state import LiveState
@@ -128,7 +129,7 @@ def ask_a_hub(run_dir):
     return " ".join(remark.sentence for remark in HubJobHandle(job.path, Transcript()).explain())
 
 
-@pytest.mark.parametrize("kind", CaveatKind)
+@pytest.mark.parametrize("kind", [kind for kind in CaveatKind if kind not in ON_SPEED])
 @pytest.mark.parametrize("at_sites", [False, pytest.param(True, marks=pytest.mark.studies)])
 def test_every_kind_reaches_every_reader_or_is_withheld_by_its_rule(kind, at_sites, tmp_path):
     run_dir = run(tmp_path, [kind], {"workers.sites": True} | _MASKED if at_sites else {})
@@ -145,6 +146,13 @@ def test_every_kind_reaches_every_reader_or_is_withheld_by_its_rule(kind, at_sit
     assert ("site-1" if at_sites else "worker-1") in " ".join(sentences)
     for reader, text in shown.items():
         assert all(sentence.lower() in text.lower() for sentence in sentences), reader
+
+
+@pytest.mark.parametrize("kind", sorted(ON_SPEED))
+def test_what_only_costs_time_is_a_remark_on_speed(kind, tmp_path):
+    summary = read_summary(run(tmp_path, [kind]))
+    assert not describe_caveats(summary)
+    assert "worker-1" in " ".join(describe_speed(summary))
 
 
 def test_every_kind_has_a_sentence():
@@ -164,7 +172,7 @@ def test_a_masked_worker_keeps_what_would_show_a_round_until_the_end(tmp_path):
 
 
 def test_a_simulation_passes_on_the_caveats_of_its_clients(tmp_path):
-    run_dir = run(tmp_path, [CaveatKind.FROZEN_BASE], {"simulation.clients": 6})
+    run_dir = run(tmp_path, [CaveatKind.SAVED_LOCAL], {"simulation.clients": 6})
     assert len(read_summary(run_dir).caveats) == 4
 
 
@@ -175,7 +183,7 @@ def test_an_evaluator_passes_on_its_caveats(tmp_path):
 
 def test_client_level_privacy_publishes_none(tmp_path):
     run_dir = run(
-        tmp_path, [CaveatKind.FROZEN_BASE], {"privacy.unit": "client", "privacy.epsilon": 1}
+        tmp_path, [CaveatKind.SAVED_LOCAL], {"privacy.unit": "client", "privacy.epsilon": 1}
     )
     assert not read_summary(run_dir).caveats
 

@@ -6,6 +6,7 @@ from typing import Annotated, Any, Literal, TypeAlias, cast, get_args
 from pydantic import Field
 
 from fedcore.protocol.messages import MAX_SAMPLES, AgreedTexts
+from fedcore.protocol.settings_files import SettingsDigests
 
 OptionalMethod: TypeAlias = Literal[
     "initial_weights",
@@ -49,6 +50,7 @@ class TaskProfile:
     """The metrics that its ``evaluate_records`` may return; None if it does not say."""
     agreed: AgreedTexts = field(default_factory=dict)
     """See `fedcore.tasks.labels.Labels.values`."""
+    settings: SettingsDigests = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +97,7 @@ def read_profile(task: Any, *, trains: bool) -> TaskProfile:
         relays_weights=getattr(task, "fedcore_relays_weights", False) is True,
         record_metrics=getattr(task, "fedcore_record_metrics", None),
         agreed=task.fedcore_agreed() if hasattr(task, "fedcore_agreed") else {},
+        settings=task.fedcore_settings() if hasattr(task, "fedcore_settings") else {},
     )
 
 

@@ -78,6 +78,9 @@ class CaveatKind(StrEnum):
 RETIRED = frozenset(
     {
         CaveatKind.KNOWN_FAULT,
+        CaveatKind.OTHER_SETTINGS,
+        CaveatKind.NO_UPLOAD,
+        CaveatKind.NO_BEST_MODEL,
         CaveatKind.PERSONAL_UNTRAINED,
         CaveatKind.EVALUATED_PART,
         CaveatKind.MISCOUNTED_CASES,
@@ -85,6 +88,8 @@ RETIRED = frozenset(
     }
 )
 """The kinds that only stored runs have. Their causes are now fixed, refused, or told elsewhere."""
+ON_SPEED = frozenset({CaveatKind.FROZEN_BASE, CaveatKind.RARE_CHECKPOINTS})
+"""The kinds that travel like caveats, but only cost time. They become remarks on a job's speed."""
 
 
 class Release(Enum):

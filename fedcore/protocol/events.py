@@ -860,6 +860,20 @@ class WorkerWarned(Event):
         return Caveat(kind=self.kind, worker=self.worker, values=tuple(self.values or ()))
 
 
+class WorkerAdvised(Event):
+    """A worker has noticed something that costs time, and does not affect the result."""
+
+    event: Literal["worker_advised"] = "worker_advised"
+    worker: str
+    kind: CaveatKind
+    """``frozen_base`` or ``rare_checkpoints``."""
+
+    @property
+    def remark(self) -> Caveat:
+        """The event as a record."""
+        return Caveat(kind=self.kind, worker=self.worker)
+
+
 class ValuesAgreed(Event):
     """The model is being trained with these classes and other agreed values. The last one holds."""
 
@@ -964,6 +978,7 @@ LogEvent: TypeAlias = (
     | EvaluationFailed
     | FinishFailed
     | WorkerWarned
+    | WorkerAdvised
     | ValuesAgreed
     | ErrorRepeated
     | RunFinished

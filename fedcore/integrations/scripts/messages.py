@@ -12,6 +12,7 @@ from dataclasses import asdict, dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from fedcore.integrations.scripts.opened_files import read_settings
 from fedcore.protocol.caveats import CaveatList
 from fedcore.protocol.work_terms import WorkTerms
 
@@ -242,3 +243,5 @@ class Description:
     """A lower bound on the rows of a step, over all processes."""
     personal: list[str]
     """The tensors that are trained, but never sent."""
+    settings: dict[str, str] = field(default_factory=read_settings)
+    """The settings files that the script has read, with their checksums."""

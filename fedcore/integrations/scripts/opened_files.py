@@ -16,7 +16,7 @@ from functools import cache, wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedcore.protocol.messages import MAX_SETTINGS_FILES, MAX_SETTINGS_PATH_CHARS
+from fedcore.protocol.settings_files import MAX_SETTINGS_FILES, MAX_SETTINGS_PATH_CHARS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -337,7 +337,7 @@ def _classes(summary: RunSummary) -> list[str]:
 
 
 def _worker_warnings(logs: Path) -> list[str]:
-    """Warn of dropped metrics and edits, and repeat the warnings of tasks."""
+    """Warn of dropped metrics, and repeat the warnings of tasks."""
     warnings = []
     dropped = find_notes(logs, "metric_dropped")
     if dropped:
@@ -347,13 +347,6 @@ def _worker_warnings(logs: Path) -> list[str]:
             f"{first_names(workers, _FEW)} left out metrics at least once: "
             f"{first_names(sorted(names), _FEW)}. The metric_dropped records in {short(logs)}/ "
             "say why"
-        )
-
-    restarted = [note.worker for note in find_notes(logs, "code_edited")]
-    if restarted:
-        warnings.append(
-            f"the code was edited during the run, and {first_names(restarted, _FEW)} restarted "
-            "with the new version, so the model mixes both; stop a run before you edit its code"
         )
 
     task_warnings = find_notes(logs, "task_warning")

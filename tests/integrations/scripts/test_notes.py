@@ -6,7 +6,7 @@ import pytest
 
 from fedcore._util.process.notes import NOTES_VARIABLE
 from fedcore.integrations.scripts.worker_side.task import load_script
-from fedcore.runs.worker_notes import NOTES_SUFFIX, find_notes
+from fedcore.runs.worker_notes import NOTES_SUFFIX
 from fedcore.tasks import Context, Work, WorkTerms
 from fedcore.tasks.errors import TaskRefusedError
 from tests.reference.scripts.threads import script_threads
@@ -42,14 +42,16 @@ def test_an_evaluator_with_personal_layers_is_refused(tmp_path, index, share, is
         load_script("train.py", tmp_path)(Context(index, 1, 0))
 
 
-@pytest.mark.parametrize(("edit", "notes"), [("", 0), ("RATE = 100", 1)])
-def test_a_script_that_is_started_again_after_an_edit(tmp_path, edit, notes):
-    text = _SCRIPT.format(share=None)
+@pytest.mark.parametrize("edited", ["train.py", "config.yaml"])
+def test_a_script_is_not_started_again_after_an_edit(tmp_path, edited):
+    (tmp_path / "config.yaml").write_text("rate: 1")
+    text = "open('config.yaml').close()" + _SCRIPT.format(share=None)
     with script_threads(text, tmp_path):
         task = load_script("train.py", tmp_path)(
             Context(0, 1, 0, terms=WorkTerms(planned_epochs=4, local_steps=1))
         )
         task.train(task.initial_weights(0), Work(1, 0, 1, steps=1))
-        (tmp_path / "train.py").write_text(text + edit)
-        task.fedcore_reload(1)
-    assert len(find_notes(tmp_path, "code_edited")) == notes
+        with (tmp_path / edited).open("a") as file:
+            file.write("# edited")
+        with pytest.raises(TaskRefusedError, match="edited during the run"):
+            task.fedcore_reload(1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import weakref
 from dataclasses import replace
 from statistics import fmean
@@ -10,9 +11,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from fedcore._util.files.project import walk_project
 from fedcore._util.process.log import log_event
-from fedcore._util.process.notes import leave_note
 from fedcore._util.text import count
+from fedcore.aggregation.tensors.compiled_names import with_own_names
 from fedcore.client.task_profile import ScriptNotes
 from fedcore.integrations.scripts.files import ScriptFiles, map_arrays
 from fedcore.integrations.scripts.messages import (
@@ -50,6 +52,10 @@ if TYPE_CHECKING:
     from fedcore.integrations.scripts.export.check import ExportedModel
     from fedcore.tasks.context import Context
 
+_EDITED = (
+    "the script or its settings were edited during the run, and it has to start again; resume the "
+    "job, with the edit or without, so that all workers have the same"
+)
 _WARNED = "warned/"
 """Prefix of the keys in the client state that keep a round's caveats through a restart."""
 
@@ -106,6 +112,8 @@ class ScriptTask:
         """The tensors that should train, but that no round has changed. None before the first."""
         self._irreversible_round: int | None = None
         """The latest round, if only a new process could take it back, and another one follows."""
+        self._settings: dict[str, str] = {}
+        """The checksums of the settings files, as the script has first read them."""
         # Run the script up to its loop, and keep the state and the model with which it gets there.
         self._script: ScriptProcesses | None = self._start_script()
         self._description = self._script.descriptions[0]
@@ -128,10 +136,22 @@ class ScriptTask:
         self._files.weights.unlink(missing_ok=True)  # sharded processes write into the same file
         code = identify_script(self._folder, self._job.argv)
         if self._job.code not in {"", code}:
-            log_event("code_edited", at="warning")
-            leave_note("code_edited")
+            raise TaskRefusedError(_EDITED)
         self._job = replace(self._job, code=code)
-        return ScriptProcesses(self._folder, self._job, self._context.sums)
+        script = ScriptProcesses(self._folder, self._job, self._context.sums)
+        for name, digest in script.descriptions[0].settings.items():
+            if self._settings.setdefault(name, digest) != digest:
+                script.close()
+                raise TaskRefusedError(_EDITED, name)
+        return script
+
+    def fedcore_settings(self) -> dict[str, str]:
+        """Return the checksums of the settings files that all workers must have alike."""
+        if not self._settings or os.environ.get("FEDCORE_LOCAL_WORKER"):
+            return self._settings
+        # On several machines, a file that is no part of the project is the machine's own.
+        project = {path.relative_to(self._folder).as_posix() for path in walk_project(self._folder)}
+        return {name: digest for name, digest in self._settings.items() if name in project}
 
     @property
     def claimed_epsilon(self) -> float:
@@ -381,7 +401,7 @@ class ScriptTask:
 
         ``weights`` have the shapes and dtypes of `initial_weights`.
         """
-        script = self._load(weights)
+        script = self._load(with_own_names(weights, map_arrays(self._initial_weights)))
         evaluated: Evaluated = script.ask(ScriptCommand.EVALUATE)[0]
         # An evaluator's script may have set most rows aside for training, which never happens.
         training_samples = self.samples() or 0
