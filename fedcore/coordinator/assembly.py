@@ -14,6 +14,7 @@ from fedcore.engine.features.algorithm_terms import AlgorithmTerms, algorithm_fi
 from fedcore.engine.features.balancing import Balancing, BalancingAdvice
 from fedcore.engine.features.client_states import ClientStates
 from fedcore.engine.features.divergence import Divergence
+from fedcore.engine.features.model_meaning import ModelMeaning
 from fedcore.engine.features.model_selection import ModelSelection, SelectionState
 from fedcore.engine.features.progress_events import ProgressEvents
 from fedcore.engine.features.sample_limits import SampleLimits
@@ -21,6 +22,7 @@ from fedcore.engine.features.sample_ratio import SampleRatio, weights_by_samples
 from fedcore.engine.features.strategy import StrategyRounds
 from fedcore.engine.features.worker_caveats import WorkerCaveats
 from fedcore.engine.state import SharedState
+from fedcore.protocol.agreed_values import AgreedValues
 from fedcore.protocol.conflicts import BALANCED, find_conflict
 from fedcore.spec.compatibility import options_of
 from fedcore.sums.feature import SumsAcrossSites
@@ -65,6 +67,7 @@ def build_engine(
     scheme: Scheme | None = None,
     claims: Mapping[str, float] | None = None,
     start_totals: str = "",
+    start_values: AgreedValues | None = None,
 ) -> Engine:
     """Return an engine with the round protocol and the features that the spec asks for.
 
@@ -97,6 +100,8 @@ def build_engine(
         The epsilon that each worker's script has claimed so far, by the worker's name in reports.
     start_totals : str
         The sums across sites that come with ``task.initialWeights``.
+    start_values : AgreedValues, optional
+        The values that it was trained with, such as its classes.
     """
     scheme = scheme or choose_scheme(spec)
     state = SharedState(spec, run_id, now, scheme.traits)
@@ -104,6 +109,7 @@ def build_engine(
     features = _select_features(state, protocol, scheme)
     features.append(WorkerCaveats(state))
     features.append(SumsAcrossSites(state, start_totals))
+    features.append(ModelMeaning(state, start_values or AgreedValues()))
     if spec.task.script is not None and scheme.traits.shows_single_workers:
         from fedcore.privacy.rounds import PrivacyClaims
 

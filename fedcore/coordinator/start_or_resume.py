@@ -36,6 +36,7 @@ from fedcore.protocol.events import (
 from fedcore.protocol.lineage import Lineage
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import EVENTS, LEDGER, RESULTS, SPOOL, START_MODEL, STATE
+from fedcore.runs.agreed_values import read_agreed_values
 from fedcore.runs.continuation import RunMismatchError, check_same_job, check_same_run, reopen_run
 from fedcore.runs.event_log import EventLog
 from fedcore.runs.event_reader import count_continuations, read_end, read_events, read_run_id
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.storage.lost_work import Recovery
     from fedcore.coordinator.storage.spool import Upload
     from fedcore.engine.engine import Engine
+    from fedcore.protocol.agreed_values import AgreedValues
     from fedcore.protocol.start_model import ModelOrigin
     from fedcore.runs.trackers import Trackers
     from fedcore.spec import FederatedJob
@@ -262,6 +264,7 @@ class RunOpener:
             scheme=scheme,
             claims=past.claimed_epsilons,
             start_totals="" if initial is None else initial.checked.layout.totals,
+            start_values=None if initial is None else self._find_start_values(initial),
         )
         counters = self._attach_counters(event_log)
 
@@ -301,6 +304,12 @@ class RunOpener:
         if self.origin is not None:
             sha256 = self.origin.sha256
         return open_initial(path, self._run_dir / SPOOL, sha256)
+
+    def _find_start_values(self, initial: Upload) -> AgreedValues:
+        """Return the agreed values that the start file was trained with."""
+        location = self._input.start_model
+        source = self._job.spec.task.initial_weights if location is None else location.path
+        return read_agreed_values(self._options.job.parent / (source or ""), initial.checked.layout)
 
     def _find_lineage(self, past: RunState, initial: Upload | None) -> Lineage:
         """Return the private runs before this one. A resumed run does not read its start file."""
