@@ -2,7 +2,6 @@
 
 import pytest
 
-from fedcore.protocol.caveats import CaveatKind
 from fedcore.tasks.errors import TaskRefusedError
 from support.tiers import slow_except
 from tests.integrations.scripts.test_batches import Worker
@@ -135,7 +134,7 @@ def test_a_restart_without_an_edit_changes_no_setting(tmp_path, kind):
     same, stale = workers
     assert stale.accepted == same.accepted
     assert not same.task.caveats.kinds
-    assert stale.task.caveats.kinds == (CaveatKind.OTHER_SETTINGS,)
+    assert not stale.task.caveats.kinds
 
 
 def test_a_setting_from_another_file_applies_with_the_next_edit(tmp_path):
