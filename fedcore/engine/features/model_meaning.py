@@ -102,5 +102,5 @@ class ModelMeaning(Feature):
             self._is_logged = saved[_AGREED]["is_logged"]
         # A run that has trained without them in its model's file goes on so, to the same bytes.
         was_in_model = self._is_logged and self._of_model.is_in_model
-        if self.state.version > 0 and not was_in_model:
+        if self.state.version and not was_in_model:
             self._may_be_in_model = False
