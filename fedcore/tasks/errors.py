@@ -11,6 +11,7 @@ Exception
 └── ValueError
     ├── TaskSetupError         a model or dataset does not fit FedCore's task classes
     │   ├── TaskRefusedError   a task or script does something that a job cannot support
+    │   │   └── ResumeError    a script cannot go on from a saved state
     │   └── TableError         a table is ambiguous, or does not fit its declared format
     └── InvalidParameterError  a value in `spec.task.parameters` is not allowed
         └── UnknownParameterError  the task declares no parameter of that name
@@ -135,6 +136,13 @@ class TaskRefusedError(TaskSetupError):
     """A task or script does something that a job cannot support.
 
     The job is invalid: restarting the worker does not help.
+    """
+
+
+class ResumeError(TaskRefusedError):
+    """A script cannot go on from a saved state as if it had never left it.
+
+    Its worker first tries a new process, and the state with which the round began.
     """
 
 

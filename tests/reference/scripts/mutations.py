@@ -63,7 +63,7 @@ MUTATIONS = {
     "the generator of a script's own sampler is not restored": [
         (
             f"{_SCRIPTS}/script_side/loaders.py",
-            "filter(_is_generator, attributes.values())",
+            "filter(is_generator, attributes.values())",
             'filter(None, [attributes.get("generator")])',
         )
     ],

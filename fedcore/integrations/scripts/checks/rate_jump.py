@@ -1,6 +1,6 @@
-"""Notice a learning rate that jumps when a script is resumed within an epoch.
+"""Notice a learning rate that jumps when a script is resumed.
 
-A script that sets its rate from a counter of its own starts that counter again after a restart.
+A script that takes its rate from an iterator starts that again after a restart.
 """
 
 from __future__ import annotations
@@ -27,26 +27,32 @@ class RateJumpCheck:
         if optimizers and not scheduled_optimizers(objects):
             self._optimizer = optimizers[0]
         self._rates: list[float] = []
-        """The rates of the last two steps."""
+        """The rates of the first step and of the last two."""
         self._is_resumed = False
-        self.has_jumped = False
+        self._is_within_epoch = False
 
-    def after_resume(self) -> None:
+    def after_resume(self, *, is_within_epoch: bool) -> None:
         """Have the next step's rate compared with the rates from before the restart."""
         self._is_resumed = True
+        self._is_within_epoch = is_within_epoch
 
-    def after_step(self) -> None:
-        """Note the rate of a step, and check it for a jump if it is the first after a restart."""
+    def has_jumped(self) -> bool:
+        """Note the rate of a step. Return whether it is the first after a restart, and a jump."""
         rate = None if self._optimizer is None else self._optimizer.param_groups[0].get("lr")
         # Reading a tensor would wait for its device.
         if not isinstance(rate, float):
-            return
-        if self._is_resumed and len(self._rates) == 2:
-            earlier, last = self._rates
-            allowed_change = max(_MAX_ACCELERATION * abs(last - earlier), _MIN_CHANGE * last)
-            self.has_jumped |= abs(rate - last) > allowed_change
+            return False
+        is_jump = self._is_resumed and len(self._rates) == 3 and self._is_jump(rate)
         self._is_resumed = False
-        self._rates = [*self._rates[-1:], rate]
+        self._rates = [*self._rates[:1], *self._rates[1:][-1:], rate]
+        return is_jump
+
+    def _is_jump(self, rate: float) -> bool:
+        first, earlier, last = self._rates
+        # Many schedules take large steps between two epochs, but few go back to their start.
+        if not self._is_within_epoch:
+            return rate == first != last
+        return abs(rate - last) > max(_MAX_ACCELERATION * abs(last - earlier), _MIN_CHANGE * last)
 
     def state_dict(self) -> list[float]:
         """Return the latest rates."""

@@ -29,24 +29,22 @@ class ReplayCheck:
         self._latest_batch: Any = None
         self._indices_hash: int | None = None
         self._saved: tuple[str, int | None] = ("", None)
-        self.has_differed = False
 
     def after_batch(self, batch: Any, indices_hash: int | None) -> None:
         """Note a batch that is done, and the hash of the indices up to it, if they are known."""
         self._latest_batch = batch
         self._indices_hash = indices_hash
 
-    def after_replay(self, batch: Any, indices_hash: int | None) -> None:
-        """Compare what was left out with what was trained on. ``batch`` is None if not loaded."""
+    def has_differed(self, batch: Any, indices_hash: int | None, *, has_iterators: bool) -> bool:
+        """Compare what was left out with what was trained on. ``batch`` is None if unknown."""
         saved_digest, saved_indices_hash = self._saved
-        if indices_hash is not None and saved_indices_hash is not None:
-            self.has_differed |= indices_hash != saved_indices_hash
+        if None not in {indices_hash, saved_indices_hash} and indices_hash != saved_indices_hash:
+            return True
         if batch is None:
-            return
+            return False
         # The script iterates over numbers, and fetches its rows where FedCore cannot skip them.
-        is_out_of_reach = isinstance(batch, int) and self._has_loader
-        is_different = saved_digest not in {"", _digest(batch)}
-        self.has_differed |= is_out_of_reach or is_different
+        is_out_of_reach = isinstance(batch, int) and self._has_loader and has_iterators
+        return is_out_of_reach or saved_digest not in {"", _digest(batch)}
 
     def state_dict(self) -> tuple[str, int | None]:
         """Return the hashes of the latest batch, or an empty string, and of the indices."""

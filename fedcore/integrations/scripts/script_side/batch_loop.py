@@ -13,13 +13,13 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
+from fedcore._util.text import first_names
 from fedcore.integrations.scripts.checks.rate_jump import RateJumpCheck
 from fedcore.integrations.scripts.checks.replayed_data import ReplayCheck
 from fedcore.integrations.scripts.messages import WaitingPlace
 from fedcore.integrations.scripts.script_side.passes import Lookahead, without_restart
 from fedcore.integrations.scripts.script_side.stages import LoopStage
-from fedcore.protocol.caveats import CaveatKind, CaveatList
-from fedcore.tasks.errors import TaskRefusedError
+from fedcore.tasks.errors import ResumeError, TaskRefusedError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -37,6 +37,12 @@ _MAX_IDLE_EPOCHS = 100
 _NEEDS_BATCHES = (
     "workload.steps needs to see the script's batches; write for batch in fedcore.batches(loader)"
 )
+_OTHER_ROWS = (
+    "the script's data comes out in another order after a restart, so it would repeat rows and "
+    "leave others out; pass the data itself to fedcore.batches instead of an iterator that "
+    "outlives its epoch, and give its shuffling a seeded generator of its own"
+)
+_MAX_NAMES = 3
 
 
 class EpochLoop(Protocol):
@@ -75,6 +81,8 @@ class _Epoch:
     """The batches that have not been counted yet. A trainer may fetch ahead."""
     is_resumed: bool = False
     """Whether an earlier process has trained on the first batches."""
+    lacks_variables: bool = False
+    """Whether the script's own variables have missed those batches."""
     has_pending_batch: bool = False
     pending_rows: int = 0
     has_pending_step: bool = False
@@ -105,20 +113,13 @@ class BatchLoop:
         self.checks = [self._rate_check, self._replay_check]
         """They compare a resumed epoch with its first part, so they belong to the client state."""
 
-    def caveats(self) -> CaveatList:
-        """Return what has gone wrong when an epoch was resumed."""
-        caveats = CaveatList()
-        if self._rate_check.has_jumped:
-            caveats.add(CaveatKind.RATE_JUMPED)
-        if self._replay_check.has_differed:
-            caveats.add(CaveatKind.OTHER_ROWS)
-        return caveats
-
     # -- before the first batch --------------------------------------------------------------------
 
-    def begin_epoch(self) -> None:
-        """Forget the previous epoch."""
+    def begin_epoch(self, *, is_first: bool) -> None:
+        """Forget the previous epoch. ``is_first`` says that this process has had none."""
         position = self._position
+        if is_first and self._loop.handover.has_variables:
+            self._rate_check.after_resume(is_within_epoch=position.is_within_epoch)
         self._epoch = _Epoch(first_step_of_stretch=position.step)
         if not position.is_within_epoch:
             position.first_step_of_epoch = position.step
@@ -131,6 +132,7 @@ class BatchLoop:
                 "iterate over fedcore.batches once in an epoch, and only for the training data"
             )
         self._epoch.data = data
+        self._loop.handover.variables.begin_batches(self._position.batch)
         if self._position.is_within_epoch:
             batches = self._resume(data)
         else:
@@ -147,20 +149,26 @@ class BatchLoop:
 
     def _resume(self, data: TrainingData) -> Iterator[Any]:
         """Return the rest of an epoch that an earlier process has begun."""
-        position = self._position
+        position, handover = self._position, self._loop.handover
         rest = data.rotated(position.first_batch, done=position.batch)
         indices_hash = data.hash_indices(position.first_batch, position.batch)
         batches = Lookahead(without_restart(rest))
         # The saved generators have already drawn for the next batch, so fetch it as it was then.
         if position.generators_before_peek:
-            self._loop.handover.state.load_generators(position.generators_before_peek)
+            handover.state.load_generators(position.generators_before_peek)
             batches.is_used_up()
         # The script has just run the code at the top of its epoch once more, and the loader has
         # drawn random numbers. Loading the saved state again undoes both.
-        self._loop.handover.load_again()
-        self._rate_check.after_resume()
-        self._replay_check.after_replay(data.last_replayed, indices_hash)
+        handover.load_again()
         self._epoch.is_resumed = True
+        self._epoch.lacks_variables = not handover.has_variables
+
+        has_iterators = bool(handover.variables.list_iterators())
+        has_other_rows = self._replay_check.has_differed(
+            data.last_replayed, indices_hash, has_iterators=has_iterators
+        )
+        if has_other_rows and handover.has_variables:
+            raise ResumeError(_OTHER_ROWS)
         return batches
 
     def _begin_stretch(self) -> None:
@@ -262,10 +270,23 @@ class BatchLoop:
         self._loop.report.rows.add(rows, ends_step=ends_step)
         if not ends_step:
             return
-        self._rate_check.after_step()
+        self._check_rate()
         self._loop.round.end_step()
         if self._loop.round.was_stopped:
             self._skip_rest()
+
+    def _check_rate(self) -> None:
+        """Stop a resumed script whose learning rate seems to come from an iterator."""
+        if not self._rate_check.has_jumped():
+            return
+        # With all its variables restored, the script has meant this jump.
+        iterators = self._loop.handover.variables.list_iterators()
+        if iterators:
+            raise ResumeError(
+                "the script's learning rate jumps after a restart, because the iterator in its "
+                f"variable {first_names(iterators, _MAX_NAMES)} starts over; count the steps in a "
+                "variable, as with step += 1, or use a scheduler"
+            )
 
     def _remember_batch(self) -> None:
         """Keep what a resumed epoch is compared with."""
@@ -276,8 +297,13 @@ class BatchLoop:
 
     @property
     def is_resumed(self) -> bool:
-        """Whether the script's own variables have missed the first batches of this epoch."""
+        """Whether an earlier process has trained on the first batches of this epoch."""
         return self._epoch.is_resumed
+
+    @property
+    def lacks_variables(self) -> bool:
+        """Whether the script's own variables have missed those batches."""
+        return self._epoch.lacks_variables
 
     def can_resume(self) -> bool:
         """Return whether a new process could go on with the next batch."""

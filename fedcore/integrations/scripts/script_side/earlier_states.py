@@ -32,13 +32,17 @@ class SavedState(NamedTuple):
     part_count: int
     values: dict[int, Any]
     """By the position of their part."""
+    variables: Any = None
+    """The script's own variables, since format 4."""
 
 
 def upgrade_state(stored: tuple[Any, ...], parts: Sequence[StatePart]) -> SavedState:
     """Return an unpickled state as the newest format has it, for a script with these parts."""
-    # Formats 1 and 2 begin with no number. Format 3 has added nothing else.
-    saved = SavedState(*stored[-len(SavedState._fields) :])
-    if len(stored) > len(saved) or not any(map(_is_old_loop_state, saved.values.values())):
+    # Formats 1 and 2 begin with no number.
+    if isinstance(stored[0], int):
+        return SavedState(*stored[1:])
+    saved = SavedState(*stored)
+    if not any(map(_is_old_loop_state, saved.values.values())):
         return saved
 
     old_positions = _list_parts_of_format_1(parts)

@@ -120,7 +120,7 @@ def loader_objects(loader: Any) -> list[Any]:
     samplers = samplers_of(loader)
     # A loader of Accelerate has the generator of an inner one, and not as its own attribute.
     objects = [] if loader.generator is None else [loader.generator]
-    for part in (*samplers, *_datasets_of(loader.dataset)):
+    for part in (*samplers, *datasets_of(loader.dataset)):
         objects += generators_of(part)
     objects += [sampler for sampler in samplers if hasattr(sampler, "load_state_dict")]
     if hasattr(loader, "iteration"):
@@ -133,17 +133,18 @@ def generators_of(owner: Any) -> list[Any]:
     attributes: dict[str, Any] = {}
     for holder in (*reversed(type(owner).__mro__), owner):
         attributes.update(getattr(holder, "__dict__", {}))
-    return list(filter(_is_generator, attributes.values()))
+    return list(filter(is_generator, attributes.values()))
 
 
-def _is_generator(value: object) -> bool:
+def is_generator(value: object) -> bool:
+    """Return whether a value is a random number generator with a state."""
     if isinstance(value, random.SystemRandom):
         return False  # it has no state
     is_plain = isinstance(value, random.Random | np.random.Generator | np.random.RandomState)
     return is_plain or is_torch(value, "Generator")
 
 
-def _datasets_of(outer: Any) -> list[Any]:
+def datasets_of(outer: Any) -> list[Any]:
     """Return a dataset, followed by those that it wraps, as ``Subset`` and ``ConcatDataset`` do."""
     attributes = getattr(outer, "__dict__", {})
     parts = attributes.get("datasets")
@@ -155,7 +156,7 @@ def _datasets_of(outer: Any) -> list[Any]:
     found = [outer]
     for dataset in inner:
         if dataset is not None and dataset is not outer:
-            found += _datasets_of(dataset)
+            found += datasets_of(dataset)
     return found
 
 

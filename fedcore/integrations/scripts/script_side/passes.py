@@ -6,6 +6,7 @@ pass is begun again from its start, with the same generators, and the earlier ba
 
 from __future__ import annotations
 
+import random
 import sys
 from array import array
 from collections.abc import Mapping, Sized
@@ -13,6 +14,7 @@ from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
 from xxhash import xxh3_64
 
 from fedcore.integrations.scripts.checks.replayed_data import plain_bytes
@@ -51,7 +53,8 @@ class TrainingData:
         self.length = _find_length(batches)
         """The number of batches, or None for a stream."""
         self.last_replayed: Any = None
-        """The last batch that `after` has read again; None if a sampler did the skipping."""
+        """The last batch that `after` has read again. None if a sampler did the skipping, or if
+        that batch is random, and so depends on what the training had drawn before it."""
         self._sampler: _WatchedSampler | None = None
         """That of the latest pass."""
         self.can_resume = True
@@ -73,10 +76,13 @@ class TrainingData:
             batch = next(batches, None)
         sampler.to_skip = 0  # a loader with persistent workers reuses it in later passes
         # Read and discard those that the sampler could not skip, as in a stream.
-        for _ in range(count - 1 - sampler.skipped):
+        is_random = False
+        for batches_left in range(count - 1 - sampler.skipped, 0, -1):
+            generators = _read_generators() if batches_left == 1 else None
             batch = next(batches, None)
+            is_random = batches_left == 1 and generators != _read_generators()
             report_progress()
-        self.last_replayed = None if sampler.is_in_use else batch
+        self.last_replayed = None if sampler.is_in_use or is_random else batch
         return batches
 
     def _begin_pass(self) -> Iterator[Any]:
@@ -259,6 +265,14 @@ class _WatchedSampler:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._sampler, name)
+
+
+def _read_generators() -> list[Any]:
+    """Return the states of the global generators, as values that can be compared."""
+    _, words, position, *_ = np.random.get_state()  # noqa: NPY002 - transforms draw from it
+    torch = sys.modules.get("torch")
+    torch_state = None if torch is None else torch.get_rng_state().tolist()
+    return [random.getstate(), list(words), position, torch_state]
 
 
 def _loads_by_index(loader: Any) -> bool:

@@ -6,11 +6,12 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore.integrations.scripts.script_side.metrics import LoggedMetrics
 from fedcore.integrations.scripts.script_side.passes import RowCount
-from fedcore.protocol.caveats import CaveatKind, CaveatList
 from fedcore.tasks.errors import TaskRefusedError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+
+    from fedcore.protocol.caveats import CaveatList
 
 
 class TrainingReport:
@@ -56,4 +57,3 @@ class TrainingReport:
     def weigh_stream(self, steps: int, processes: int) -> None:
         """Take the rows of a full round as the samples of data whose size is unknown."""
         self.samples = steps * self.rows.per_step * processes
-        self.caveats.add(CaveatKind.STREAM_WEIGHT)

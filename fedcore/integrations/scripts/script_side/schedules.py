@@ -81,6 +81,16 @@ class Schedules:
         """Whether all schedulers can be moved past work that was left out."""
         return all(schedule.can_step for schedule in self._schedules)
 
+    @property
+    def steps_taken(self) -> list[int]:
+        """The steps of each scheduler since the start of the job. It needs `can_skip`."""
+        return [schedule.steps_taken for schedule in self._schedules]
+
+    def move_to(self, steps_taken: Sequence[int]) -> None:
+        """Step new schedulers until they have these `steps_taken`."""
+        for schedule, steps in zip(self._schedules, steps_taken, strict=True):
+            schedule.step(steps)
+
     def mark(self) -> None:
         """Note the schedulers' positions as a stretch of batches begins, for `extrapolate`."""
         self._marks = {

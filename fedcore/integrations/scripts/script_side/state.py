@@ -92,7 +92,7 @@ class ClientState:
         self._files = files
         self.latest_arrays = LatestArrays()
         # The modules of the global generators have the same accessors as a generator.
-        self._parts = _parts_of_all([*objects, random, np.random])
+        self._parts = parts_of_all([*objects, random, np.random])
         # The parts are restored in this order; see `PartKind`.
         self._parts.sort(key=lambda part: part.kind.value)
         if "torch" in sys.modules:
@@ -103,14 +103,21 @@ class ClientState:
             )
         self._accelerators = torch_accelerators()
 
-    def save(self, *, is_within_pass: bool = False, defers_file: bool = False) -> bytes:
-        """Return the state, whose large arrays are then in a durable file.
+    @property
+    def owners(self) -> list[Any]:
+        """The objects whose state this is, including those that it has found in a loader."""
+        return [part.owner for part in self._parts if part.owner is not None]
+
+    def save(
+        self, variables: object = None, *, is_within_pass: bool = False, defers_file: bool = False
+    ) -> bytes:
+        """Return the state with the script's ``variables``. Its large arrays are in a durable file.
 
         With ``defers_file``, that file is left to `finish_save`.
 
         Within a pass, the state lacks the positions of the data, which that pass reaches itself.
         """
-        state = self._read(is_within_pass=is_within_pass)
+        state = (*self._read(is_within_pass=is_within_pass), variables)
         if defers_file:
             return dump_state_without_file(state, self.latest_arrays)
         return dump_state(state, self._files, self.latest_arrays)
@@ -119,7 +126,7 @@ class ClientState:
         """Write the file that `save` has deferred, if there is one."""
         self.latest_arrays.write(self._files)
 
-    def _read(self, *, is_within_pass: bool) -> object:
+    def _read(self, *, is_within_pass: bool) -> tuple[Any, ...]:
         values = {
             number: part.get()
             for number, part in enumerate(self._parts)
@@ -127,11 +134,14 @@ class ClientState:
         }
         return STATE_FORMAT, self._accelerators, len(self._parts), values
 
-    def load(self, saved: bytes) -> None:
-        """Restore what `save` has returned, also on a machine with other devices."""
+    def load(self, saved: bytes) -> Any:
+        """Restore what `save` has returned, also on a machine with other devices.
+
+        Return the variables, or None if the state has none.
+        """
         self.finish_save()
         stored = load_state(saved, self._files, self.latest_arrays)
-        accelerators, part_count, values = upgrade_state(stored, self._parts)
+        accelerators, part_count, values, variables = upgrade_state(stored, self._parts)
         if part_count != len(self._parts):
             raise TaskSetupError(
                 "the script passes different objects to its loop than in earlier rounds; undo "
@@ -142,6 +152,7 @@ class ClientState:
                 self._parts[number].set(value)
             else:
                 _restore_on_other_devices(self._parts[number], value)
+        return variables
 
     def save_data_order(self) -> bytes:
         """Return the state of all that may decide the order of the next pass over the data."""
@@ -200,7 +211,7 @@ def _attribute_part(owner: Any, name: str) -> StatePart:
 def _find_parts(value: Any) -> list[StatePart] | None:
     """Return how to read and restore the state of an object, or None if it offers no way."""
     if is_loader(value):
-        return [part._replace(loader=value) for part in _parts_of_all(loader_objects(value))]
+        return [part._replace(loader=value) for part in parts_of_all(loader_objects(value))]
     if is_fastai_loader(value):
         # It replaces its generator in each epoch, so the attribute itself is saved.
         return [_attribute_part(value, "rng")]
@@ -221,7 +232,7 @@ def _find_parts(value: Any) -> list[StatePart] | None:
     return None
 
 
-def _parts_of_all(objects: Sequence[Any]) -> list[StatePart]:
+def parts_of_all(objects: Sequence[Any]) -> list[StatePart]:
     """Return the parts of all objects, or raise `TaskSetupError` if one has no readable state."""
     parts = []
     for value in objects:
