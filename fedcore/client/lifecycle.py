@@ -22,11 +22,13 @@ from fedcore.aggregation.tensors.update import ModelBytes, Update
 from fedcore.aggregation.tensors.validation import Rejected
 from fedcore.client.array_file import read_array
 from fedcore.client.errors import WorkerExitError
+from fedcore.client.exit_status import PublicCause
 from fedcore.client.state import StateStore
 from fedcore.client.task_profile import read_notes
-from fedcore.protocol.messages import MAX_REASON_CHARS, OrderKind
+from fedcore.protocol.messages import MAX_POSITION_COUNTS, MAX_REASON_CHARS, OrderKind
 from fedcore.protocol.reasons import Rejection
 from fedcore.protocol.weighting import UpdateWeighting
+from fedcore.tasks.rejoining import REJOIN_AT, find_position
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -262,6 +264,7 @@ class Client:
         self, order: Order, codec_state: Weights, answer: Contribution
     ) -> Contribution:
         """Save the state after training, or leave that to the caller, and note it in the answer."""
+        answer = replace(answer, report=self._offer_to_rejoin(answer.report))
         snapshot = _add_prefix(_TASK_PREFIX, self._state) | _add_prefix(_CODEC_PREFIX, codec_state)
         if not snapshot:
             # An empty snapshot is needed to replace an earlier state, or to call ``accepted``.
@@ -274,6 +277,15 @@ class Client:
             return replace(answer, save_state=partial(self._save_state, order.round, snapshot))
         self._save_state(order.round, snapshot)
         return answer
+
+    def _offer_to_rejoin(self, report: UpdateReport) -> UpdateReport:
+        """Say in a report whether the client could go on from it without its state directory."""
+        position = find_position(self._state)
+        # A task that waits for `accepted` keeps files of its own.
+        needs_files = self._runner.wants_accepted or self.abilities.private
+        if position is None or len(position) > MAX_POSITION_COUNTS or needs_files:
+            return report
+        return report.model_copy(update={"can_rejoin": True, "position": position})
 
     def _save_state(self, round_number: int, snapshot: Weights) -> None:
         """Write a pending snapshot. It comes last, so that it proves the whole state durable."""
@@ -310,7 +322,7 @@ class Client:
 
     def _restore(self, order: Order) -> Weights:
         """Roll back to the state after the last aggregated update; return the codec's part."""
-        # A script may go on from its initial state, but must not count its epsilon from zero.
+        # An update that has not counted has spent its epsilon too.
         if self._claimed_epsilon < (order.claimed_epsilon or 0.0):
             raise WorkerExitError.invalid(
                 "the privacy ledger lacks steps that this worker has reported; restore its state "
@@ -319,6 +331,8 @@ class Client:
         snapshots = self._store.discard_after(last_counted(order), has_state=bool(order.has_state))
         self._has_snapshot = bool(snapshots)
         self._lost_state = bool(order.has_state) and not snapshots
+        if self._lost_state:
+            return self._rejoin(order)
         if not snapshots:
             return self._load(self._initial)
         # The pending snapshots that are left belong to updates that were aggregated.
@@ -326,6 +340,19 @@ class Client:
             if snapshot.is_pending:
                 self._commit(snapshot.round)
         return self._load(self._store.read(snapshots[-1].round))
+
+    def _rejoin(self, order: Order) -> Weights:
+        """Go on without the client state, or raise `WorkerExitError` if training needs it."""
+        if order.cannot_rejoin:
+            raise WorkerExitError.invalid(
+                f"its state of round {order.counted} is gone, and it cannot go on without what "
+                "only that had, such as personal layers, control variates, context.state, or a "
+                "learning rate that is set by hand or follows a metric; restore its state "
+                "directory, or start a new run from the last model with task.initialWeights",
+                PublicCause.STATE,
+            )
+        position = {_TASK_PREFIX + REJOIN_AT: np.array(order.position)} if order.position else {}
+        return self._load(self._initial | position)
 
     def _commit(self, round_number: int) -> None:
         # The task is told first, so that a crash repeats the call instead of losing it.

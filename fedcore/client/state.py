@@ -143,8 +143,8 @@ class StateStore:
         if was_deleted or is_missing:
             raise WeightsFormatError(
                 f"the client state of round {counted} is needed, but the latest one here is from "
-                f"round {rounds[-1]}; restore the files, or delete {self._folder} to continue from "
-                "the initial client state"
+                f"round {rounds[-1]}; restore the files, or delete {self._folder} to let the "
+                "worker rejoin without them, if it can"
             )
 
     def read(self, round_number: int, *, pending: bool = False) -> Weights:
@@ -168,7 +168,7 @@ class StateStore:
             return arrays
         raise WeightsFormatError(
             f"the client state of round {round_number} {problem}; restore {path}, or delete its "
-            "folder to continue from the initial client state"
+            "folder to let the worker rejoin without it, if it can"
         )
 
     def commit(self, round_number: int) -> None:

@@ -483,6 +483,7 @@ class Engine:
 
         saved = EngineState(
             version=version,
+            run_format=self.state.run_format,
             attempts=self.members.attempts,
             names=self.members.names,
             displaced=self.members.displaced,
@@ -526,6 +527,7 @@ class Engine:
         state = self.state
         saved = saved.model_copy(deep=True)  # the engine goes on to change its dicts
         state.model = GlobalModel(saved.version, saved.base, saved.size_bytes, saved.sha256)
+        state.run_format = saved.run_format
         state.metrics = saved.metrics
         state.metrics_version = saved.metrics_version
         state.counted = saved.counted

@@ -31,6 +31,8 @@ class EngineState(BaseModel):
     model_config = ConfigDict(extra="allow")
 
     version: int
+    run_format: int | None = None
+    """See `Welcome.run_format`."""
     base: str = ""
     """ID of the global model: the checksum of its file."""
     size_bytes: int = 0

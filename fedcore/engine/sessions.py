@@ -113,6 +113,7 @@ class Sessions:
         """Tell the features of an accepted registration, and return the reply."""
         state = self._state
         welcome = make_welcome(state.spec, state.run_id, worker)
+        welcome = welcome.model_copy(update={"run_format": state.run_format})
         for feature in self._features:
             if state.is_evaluator(hello.index):
                 feature.on_evaluator_register(hello)

@@ -35,6 +35,7 @@ from fedcore.protocol.events import QuorumLost, QuorumRegained, RoundDeadlineMis
 from fedcore.protocol.messages import Base, weights_path
 from fedcore.protocol.reasons import Result
 from fedcore.spec.quorum import required, sample_size
+from fedcore.protocol.run_files import RUN_FORMAT
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -112,6 +113,8 @@ class SharedState:
         self.spec = spec
         self.traits = traits
         self.run_id = run_id
+        self.run_format: int | None = RUN_FORMAT
+        """See `Welcome.run_format`."""
         self.stage = Stage.STARTING
         self.model: GlobalModel | None = None
         self.round: Round | None = None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore.protocol.messages import Welcome
+from fedcore.protocol.run_files import RUN_FORMAT
 
 if TYPE_CHECKING:
     from fedcore.engine.membership import Worker
@@ -44,6 +45,7 @@ def make_welcome(
         index=index,
         replicas=spec.clients,
         seed=spec.seed,
+        run_format=RUN_FORMAT,
         heartbeat_seconds=heartbeat_seconds,
         parameters=spec.task_parameters,
         dataset=spec.task.dataset,

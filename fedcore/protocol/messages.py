@@ -307,6 +307,9 @@ class ClientSums(Message):
     L2 norm (docs/reference/protocol.md)."""
 
 
+MAX_POSITION_COUNTS = 32
+_PositionCount = Annotated[int, Field(ge=0, lt=2**31)]
+
 _UNSIGNED = frozenset(
     {
         "session",
@@ -314,6 +317,7 @@ _UNSIGNED = frozenset(
         "heartbeat_seconds",
         "inline_limit_bytes",
         "resumable_uploads",
+        "run_format",
         "planned_epochs",
     }
 )
@@ -333,6 +337,9 @@ class Welcome(WorkTerms):
     seed: int
     heartbeat_seconds: float = Field(ge=0.1, le=3600)
     inline_limit_bytes: int = INLINE_LIMIT_BYTES
+    run_format: int | None = None
+    """The stored format in which the run has begun, from 4 on. A run keeps the rules of its start,
+    such as the one for seeds."""
     resumable_uploads: bool | None = None
     """True if the coordinator can resume an upload, and takes it in parts; see `DIGEST_HEADER`."""
     parameters: dict[str, str]
@@ -567,6 +574,10 @@ class Order(Message):
     has_state: bool | None = None
     """True if the worker has stored a client state with its update of the round ``counted``; see
     `UpdateReport.has_state`."""
+    position: tuple[_PositionCount, ...] | None = Field(None, max_length=MAX_POSITION_COUNTS)
+    """The `UpdateReport.position` of that update, if it had one."""
+    cannot_rejoin: bool | None = None
+    """True if that update had a client state, and lacked `UpdateReport.can_rejoin`."""
     charged: int | None = None
     """With differential privacy: the last round for which the worker has reported an epsilon. A
     ledger without that round is not the one that the worker has used, or an old copy of it."""
@@ -709,6 +720,8 @@ class ReportContent(Message):
     rounds."""
     can_rejoin: bool = False
     """Whether the worker could go on at the job's position if it lost its state directory."""
+    position: tuple[_PositionCount, ...] = Field((), max_length=MAX_POSITION_COUNTS)
+    """With ``can_rejoin``: the counts that it would then need, such as a script's epoch."""
     lost_state: bool = False
     """Whether the worker had lost the client state that the order refers to, and used its initial
     state instead."""

@@ -91,6 +91,15 @@ def publicly_seeded(seed: int) -> Iterator[None]:
         yield
 
 
+def derive_seed(parts: Sequence[object]) -> int:
+    """Return the public seed of the call that ``parts`` identify, from 0 to 2**64 - 1."""
+    return int.from_bytes(hashlib.sha256(_name_call(parts).encode()).digest()[:8])
+
+
+def _name_call(parts: Sequence[object]) -> str:
+    return "".join(f"{part}:" for part in parts)
+
+
 def seed_generators(seed: int) -> None:
     """Seed the global generators of Python, numpy and, if it has been imported, PyTorch.
 
@@ -98,7 +107,7 @@ def seed_generators(seed: int) -> None:
     """
     random.seed(seed)
     np.random.seed(seed % 2**32)  # noqa: NPY002 - the generator that tasks and libraries draw from by default
-    _seed_torch(seed)
+    seed_torch(seed)
 
 
 def reseed(*parts: object, inputs: Sequence[object] = ()) -> None:
@@ -194,9 +203,7 @@ class _Seeder(MetaPathFinder):
         is_setup: bool = False,
     ) -> Self:
         """Return the seeder of the call that ``parts`` identify. See `seeded` for the arguments."""
-        name = "".join(f"{part}:" for part in parts)
-        public_seed = int.from_bytes(hashlib.sha256(name.encode()).digest()[:8])
-        return cls(public_seed, secret, [name, *inputs], is_setup=is_setup)
+        return cls(derive_seed(parts), secret, [_name_call(parts), *inputs], is_setup=is_setup)
 
     @contextmanager
     def active(self) -> Iterator[None]:
@@ -242,9 +249,9 @@ class _Seeder(MetaPathFinder):
         if torch is None:
             return
         if self.secret_seed is None:
-            _seed_torch(self.public_seed)
+            seed_torch(self.public_seed)
             return
-        _seed_torch(int.from_bytes(self._derive("gpu", 8)))
+        seed_torch(int.from_bytes(self._derive("gpu", 8)))
 
         # The CPU generator has used only 32 bits of that seed, so replace its whole state.
         _replace_state(torch.default_generator, self._derive("torch", 4 * _TWISTER_WORDS))
@@ -306,7 +313,8 @@ def _replace_state(generator: Any, words: bytes) -> None:
     generator.set_state(state)
 
 
-def _seed_torch(seed: int) -> None:
+def seed_torch(seed: int) -> None:
+    """Seed the global generators of PyTorch, if it has been imported."""
     torch = sys.modules.get("torch")
     if torch is None:
         return

@@ -109,6 +109,10 @@ class ScriptModel:
         """Return whether an optimizer with a state has stepped that the script has not passed."""
         return False
 
+    def is_replaceable(self) -> bool:
+        """Return whether a new process with the global model would train the same tensors."""
+        return True
+
     def has_uneven_inputs(self) -> bool:
         """Return whether the script lets its processes take different numbers of steps."""
         return False

@@ -14,14 +14,14 @@ from typing import Any
 
 import numpy as np
 
-from fedcore.tasks.seeds import export_seed, public_seed, seed_torch
+from fedcore.tasks.seeds import derive_seed, export_seed, seed_torch
 
 
 class OwnSeeds:
     """Notes from now on which global generators the script seeds. ``parts`` name its process."""
 
     def __init__(self, *parts: object) -> None:
-        self._seed = public_seed(parts)
+        self._seed = derive_seed(parts)
         self._unseeded = {random, np.random}
         self._functions = {module: module.seed for module in self._unseeded}
         for module in self._functions:

@@ -58,6 +58,7 @@ class TorchModel(ScriptModel):
         self._initial_flags = {
             name: InitialSettings(dict(enumerate(flags))) for name, flags in self._flags().items()
         }
+        self._first_trained = self._flags()["requires_grad"]
         self._sort_tensors(share, objects)
         self._watch_steps(objects)
 
@@ -201,6 +202,13 @@ class TorchModel(ScriptModel):
     def has_unsaved_optimizer(self) -> bool:
         """Return whether an optimizer with a state has stepped that the script has not passed."""
         return self._checks.has_unsaved_optimizer
+
+    def is_replaceable(self) -> bool:
+        """Return False with personal tensors, or once the loop has frozen or unfrozen any."""
+        has_added_groups = any(groups.state_dict() for groups in self._groups)
+        if has_added_groups or self._flags()["requires_grad"] != self._first_trained:
+            return False
+        return not (self.personal or self.has_unsaved_optimizer() or self.has_uneven_inputs())
 
     def has_uneven_inputs(self) -> bool:
         """Return whether the script has used ``join`` of ``DistributedDataParallel``."""

@@ -151,6 +151,10 @@ class OwnVariables:
         """Return whether a snapshot would have anything."""
         return bool(self._find_changes())
 
+    def has_changed_module(self) -> bool:
+        """Return whether a snapshot would have parameters, as of a teacher or a moving average."""
+        return any("_parameters" in slot.holder[1:] for slot in self._find_changes())
+
     def list_iterators(self) -> list[str]:
         """Return the variables with iterators, which start over in a new process."""
         first = [Slot(address, None).name for address in self._watch.iterators]
