@@ -2,7 +2,7 @@
 
 The reference keeps each copy of the script in memory from its first epoch to its last. It saves and
 restores nothing, and takes from the job only what the coordinator has recorded: which updates
-counted, for how many epochs, and in which of them a restart has skipped the rest of the body.
+counted, and for how many epochs.
 """
 
 import io
@@ -19,9 +19,8 @@ import numpy as np
 import torch
 
 from fedcore.integrations.scripts.script_side.sync import EpochsAlone
-from tests.reference.scripts.idioms import draw, steps_after_training
+from tests.reference.scripts.idioms import draw
 from tests.reference.scripts.threads import get_generators, run_script, set_generators
-from tests.support.caveats import values_by_worker
 
 TOLERANCE = 1e-6
 
@@ -31,24 +30,20 @@ class ScriptCopy:
 
     def __init__(self, script, index, epochs):
         self._script, self._epoch = script, compile(script.epoch, "epoch", "exec")
-        self._skipped_steps = 0
         self._variables = {"INDEX": index, "EPOCHS": epochs, "epoch": 0}
         exec(script.setup + script.schedule, self._variables)
         self._generators = get_generators()
         self.optimizer = self._variables["optimizer"]
         self.model, self.samples = self._variables["model"], len(self._variables["rows"])
 
-    def train(self, weights, epochs, *, is_cut_short=False):
+    def train(self, weights, epochs):
         """Train from these weights, and return the mean loss."""
         self.model.load_state_dict(weights)
         set_generators(self._generators)
         losses = []
-        for number in range(1, epochs + 1):
+        for _ in range(epochs):
             exec(self._epoch, self._variables)
-            if number < epochs or not is_cut_short:
-                exec(self._script.rest, self._variables)
-            elif steps_after_training(self._script.idioms):
-                self._skipped_steps += 1
+            exec(self._script.rest, self._variables)
             self._variables["epoch"] += 1
             losses.append(self._variables["mean_loss"])
         self._generators = get_generators()
@@ -57,16 +52,11 @@ class ScriptCopy:
     def skip_ahead(self, epochs, full_epochs):
         """Move on as if all epochs had been trained."""
         variables = self._variables
-        reached = variables["epoch"]
         variables["epoch"] += full_epochs - epochs
         if self._script.idioms["scheduler"] in {"none", "by hand", "plateau"}:
             return
-        # The schedule keeps its steps per epoch, which are fewer if a restart has skipped one.
-        taken = reached * variables["PER_EPOCH"] - self._skipped_steps
-        target = round(taken * variables["epoch"] / reached)
-        self._skipped_steps = variables["epoch"] * variables["PER_EPOCH"] - target
         with warnings.catch_warnings(action="ignore"):  # about the order of the steps
-            for _ in range(target - taken):
+            for _ in range((full_epochs - epochs) * variables["PER_EPOCH"]):
                 variables["schedulers"][0].step()
 
     def lengthen(self, epochs):
@@ -84,7 +74,7 @@ class ScriptCopy:
         group.update(lr=rate, initial_lr=rate)
         with warnings.catch_warnings(action="ignore"):  # about the order of the steps
             exec(self._script.schedule, variables)
-            for _ in range(variables["epoch"] * variables["PER_EPOCH"] - self._skipped_steps):
+            for _ in range(variables["epoch"] * variables["PER_EPOCH"]):
                 variables["schedulers"][0].step()
 
 
@@ -97,11 +87,10 @@ def alone(script, epochs):
     return variables["model"].state_dict()
 
 
-def fedavg(script, scenario, updates, cut_short):
+def fedavg(script, scenario, updates):
     """Return the final weights, and the samples and loss of each update.
 
-    ``updates`` has the epochs by round and worker, and ``cut_short`` is the summary's
-    caveats ``epoch_cut_short``.
+    ``updates`` has the epochs by round and worker.
     """
     spec, first_rounds = scenario.spec, scenario.faults.first_rounds
     planned = (first_rounds or spec["rounds"]) * spec["workload.epochs"]
@@ -114,8 +103,7 @@ def fedavg(script, scenario, updates, cut_short):
         counted = {index: epochs for (at, index), epochs in updates.items() if at == number}
         states = []
         for index, epochs in counted.items():
-            is_cut_short = number in cut_short.get(f"worker-{index}", ())
-            loss = copies[index].train(weights, epochs, is_cut_short=is_cut_short)
+            loss = copies[index].train(weights, epochs)
             reports[number, index] = copies[index].samples, loss
             if epochs < spec["workload.epochs"]:
                 copies[index].skip_ahead(epochs, spec["workload.epochs"])
@@ -169,6 +157,12 @@ def check(script, scenario):
         )
         assert not succeeded
         return {}
+    # Only a script that takes its rate from a generator cannot be put back.
+    if script.idioms["counter"] == "generator" and outcome.refusals:
+        assert all("in its variable ticks" in message for message in outcome.refusals)
+        if not succeeded:
+            return {}
+        outcome.refusals.clear()  # the other workers have completed the job
     assert not outcome.refusals, f"refused: {outcome.refusals[0]}"
     assert succeeded, f"the job has not succeeded: {record.summary and record.summary['message']}"
     events = counted_updates(record.events)
@@ -177,10 +171,8 @@ def check(script, scenario):
         odd := [event["epochs"] for event in events.values() if event["epochs"] not in allowed]
     ), f"updates of {odd} epochs"
     updates = {key: int(event["epochs"]) for key, event in events.items()}
-    cut_short = values_by_worker(record.summary, "epoch_cut_short", int)
     faults = scenario.faults
     is_disturbed = faults.worker_crashes or faults.coordinator_crashes or faults.first_rounds
-    assert not cut_short or (is_disturbed and script.idioms["sync inside"]), f"skipped {cut_short}"
     checkpoints = [
         variables["checkpoint"]
         for variables in outcome.finished.values()
@@ -188,8 +180,8 @@ def check(script, scenario):
     ]
     if script.idioms["sync inside"] and not is_disturbed:
         assert len(checkpoints) == spec["workers.replicas"], "a loop has not seen the final model"
-    expected, reports = fedavg(script, scenario, updates, cut_short)
-    if spec["workers.replicas"] == 1 and not faults.first_rounds and not cut_short:
+    expected, reports = fedavg(script, scenario, updates)
+    if spec["workers.replicas"] == 1 and not faults.first_rounds:
         expected = alone(script, spec["rounds"] * spec["workload.epochs"])
     for key, (samples, loss) in reports.items():
         assert events[key]["samples"] == samples, (

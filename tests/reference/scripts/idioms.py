@@ -88,6 +88,57 @@ LOOP_IDIOMS = {
     "edited rate": [False, True],
 }
 """How the script calls FedCore, and whether a continued run has another learning rate."""
+_COUNTERS = {
+    "none": ("", "0", ""),
+    "variable": ("count = 0", "count", "count += 1"),
+    "product": ("count = 1.0", "count", "count *= 1.1"),
+    "attribute": ("run = types.SimpleNamespace(count=0)", "run.count", "run.count += 1"),
+    "entry": ("run = collections.Counter()", "run['count']", "run['count'] += 1"),
+    "history": ("history = []", "len(history)", "history.append(loss.item())"),
+    "closure": (
+        (
+            "def counter():\n    calls = 0\n    def tick(by):\n        nonlocal calls\n"
+            "        calls += by\n        return calls\n    return tick\ntick = counter()"
+        ),
+        "tick(0)",
+        "tick(1)",
+    ),
+    "itertools": ("ticks, count = itertools.count(1), 0", "count", "count = next(ticks)"),
+    "generator": ("ticks = (tick for tick in range(10**6))", "next(ticks)", ""),
+}
+"""What sets up a count of batches, reads it, and advances it."""
+_METER = """\
+class Meter:
+    def __init__(self):
+        self.sum, self.count = 0.0, 0
+
+    def add(self, value):
+        self.sum += value
+        self.count += 1
+
+meter = Meter()"""
+_SUMS = {
+    "number": ("", "total = 0.0", "total += loss.item()", "total / len(loader)"),
+    "counted": ("", "total = seen = 0", "total += loss.item(); seen += 1", "total / seen"),
+    "list": ("", "losses = []", "losses.append(loss.item())", "sum(losses) / len(losses)"),
+    "tensor": (
+        "totals = torch.zeros(2, dtype=torch.float64, device=DEVICE)",
+        "totals.zero_()",
+        "totals[0].add_(loss.detach()), totals[1].add_(1)",
+        "(totals[0] / totals[1]).item()",
+    ),
+    "meter": (_METER, "meter.__init__()", "meter.add(loss.item())", "meter.sum / meter.count"),
+    "new meter": (_METER, "meter = Meter()", "meter.add(loss.item())", "meter.sum / meter.count"),
+}
+"""What sets up a running loss, begins it in an epoch, adds to it, and reads its mean."""
+VARIABLE_IDIOMS = {
+    "counter": [*_COUNTERS],
+    "sums": [*_SUMS],
+    "best": [False, True],
+    "shuffled rows": [False, True],
+    "scope": ["module", "main", "epoch function"],
+}
+"""The script's own variables. A count sets the rate by hand, or else the weight of the loss."""
 _BARE_SYNC = """\
 synced = fedcore.sync(model, {objects}, evaluate={evaluate})
 while synced.epochs < EPOCHS and not synced.is_over:
@@ -118,7 +169,7 @@ while synced.epochs < EPOCHS and not synced.is_over:
 {body}    synced = exchange()
 """  # noqa: E501
 _IMPORTS = """\
-import copy, itertools, math, random, sys
+import collections, copy, itertools, math, random, sys, types
 import fedcore
 import numpy as np
 import torch
@@ -157,7 +208,7 @@ def evaluate():
     losses = [(model["net"](inputs) - targets).square().mean().item() for inputs, targets in DataLoader(data, 12)]
     return {"samples": len(data), "loss": sum(losses) / 2}
 """  # noqa: E501
-PLAIN = {name: values[0] for name, values in (IDIOMS | LOOP_IDIOMS).items()}
+PLAIN = {name: values[0] for name, values in (IDIOMS | LOOP_IDIOMS | VARIABLE_IDIOMS).items()}
 """The first value of each idiom."""
 
 
@@ -176,10 +227,12 @@ class Script:
 
     def text(self):
         """Return the file, which takes the worker's index and the number of epochs as arguments."""
-        return (
-            "import sys\nimport fedcore\n\nINDEX, EPOCHS = map(int, sys.argv[1:])\n"
-            f"{self.setup}{self.schedule}{self._loop()}"
-        )
+        head = f"{_IMPORTS}INDEX, EPOCHS = map(int, sys.argv[1:])\n"
+        program = f"{self.setup.removeprefix(_IMPORTS)}{self.schedule}{self._loop()}"
+        if self.idioms["scope"] == "main":
+            body = indent(f"{program}return locals()\n", "    ")
+            return f"{head}def main():\n{body}globals().update(main())\n"
+        return head + program
 
     def _loop(self):
         kind = self.idioms["loop"]
@@ -187,11 +240,16 @@ class Script:
         objects = "*schedulers, optimizer, loader, *others"
         if self.idioms["optional object"]:
             objects = f"None, {objects}"
-        training = self.epoch + "fedcore.log(loss=mean_loss)\n"
+        definition, epoch = "", self.epoch
+        if self.idioms["scope"] == "epoch function":
+            body = indent(f"global count\n{epoch}return mean_loss\n", "    ")
+            definition = f"def train(epoch, loader):\n{body}"
+            epoch = "mean_loss = train(epoch, loader)\n"
+        training = epoch + "fedcore.log(loss=mean_loss)\n"
         if kind not in _ITERABLES:
             template = _TREES if kind == "trees" else _BARE_SYNC
             body = indent(training + self.rest, "    ")
-            return template.format(objects=objects, evaluate=evaluate, body=body)
+            return definition + template.format(objects=objects, evaluate=evaluate, body=body)
 
         has_sync = self.idioms["sync inside"]
         body = _lines(
@@ -203,7 +261,7 @@ class Script:
             kind == "endless" and "if synced.is_over or synced.epochs == EPOCHS:\n    break",
         )
         return (
-            f"for epoch in fedcore.epochs({_ITERABLES[kind]}, model, {objects}, "
+            f"{definition}for epoch in fedcore.epochs({_ITERABLES[kind]}, model, {objects}, "
             f"evaluate={evaluate}):\n{indent(body, '    ')}"
         )
 
@@ -218,6 +276,7 @@ def draw(seed):
     if idioms["freezing"] == "new group":
         idioms["scheduler"] = rng.choice(["none", "by hand"])
     idioms |= _draw_loop(seed, idioms["scheduler"])
+    idioms |= _draw_variables(seed, idioms)
     workers, rounds = rng.choice([1, 3]), rng.randint(2, 4)
     # A mean in float32 may differ from the reference in its last bit, which Adam would amplify.
     idioms["dtype"] = rng.choice(["float32", "float64"]) if workers == 1 else "float64"
@@ -269,6 +328,19 @@ def _draw_loop(seed, scheduler):
     return idioms
 
 
+def _draw_variables(seed, others):
+    """Return the `VARIABLE_IDIOMS` of a seed."""
+    rng = random.Random(f"variables {seed}")
+    idioms = {name: rng.choice(values) for name, values in VARIABLE_IDIOMS.items()}
+    # Only a rate shows that a generator has started over.
+    if idioms["counter"] == "generator" and others["scheduler"] != "by hand":
+        idioms["counter"] = "variable"
+    # With a tree, the script passes all that it needs to `sync`.
+    if others["loop"] == "trees":
+        idioms |= {"counter": "none", "best": False, "shuffled rows": False}
+    return idioms
+
+
 def write(idioms):
     """Return the script with these idioms. tests/devices adds the idiom ``device``."""
     rounded = "ceil" if idioms["last batches"] == "step" else "floor"
@@ -282,11 +354,6 @@ def write(idioms):
 
 def _by_step(idioms):
     return idioms["interval"] == "step" and idioms["scheduler"] != "plateau"
-
-
-def steps_after_training(idioms):
-    """Return whether the schedulers take their step in the rest of the body."""
-    return not _by_step(idioms)
 
 
 def _lines(*lines):
@@ -315,18 +382,25 @@ def _setup(idioms):
         f"loader = {_LOADERS[idioms['loader']]}",
         f"rate = lambda: {RATE}{' * (1 + 1 / EPOCHS)' * idioms['edited rate']}",
         f"optimizer = {_OPTIMIZERS[idioms['optimizer']]}",
+        _COUNTERS[idioms["counter"]][0],
+        _SUMS[idioms["sums"]][0],
+        "best, setbacks = math.inf, 0",
     )
 
 
 def _epoch(idioms):
     has_ema, every = idioms["ema"] != "none", idioms["accumulation"]
+    _, count, advance = _COUNTERS[idioms["counter"]]
+    _, begin_sum, add_to_sum, mean = _SUMS[idioms["sums"]]
+    counts_rate = idioms["scheduler"] == "by hand" and idioms["counter"] != "none"
     return _lines(
         idioms["freezing"] in {"at first", "later"}
         and f"if epoch == 1:\n    net[0].requires_grad_({idioms['freezing'] == 'at first'})",
         idioms["freezing"] == "new group" and _NEW_GROUP,
         idioms["scheduler"] == "by hand"
         and f"optimizer.param_groups[0]['lr'] = {RATE} * (1 - epoch / EPOCHS)",
-        "total = 0.0",
+        idioms["shuffled rows"] and "random.shuffle(rows)",
+        begin_sum,
         f"for step, (inputs, targets) in enumerate({_BATCHES[idioms['batches']]}, 1):",
         idioms["noise"] and "    inputs = inputs + 0.1 * (random.random() + np.random.random())",
         "device" in idioms and "    inputs = inputs + 0.1 * torch.rand_like(inputs)",
@@ -335,8 +409,11 @@ def _epoch(idioms):
         "    outputs = net(inputs)",
         "    loss = (outputs - targets).square().mean()",
         has_ema and "    loss = loss + (outputs - ema(inputs)).square().mean()",
-        f"    (loss / {every}).backward()",
-        "    total += loss.item()",
+        counts_rate and f"    optimizer.param_groups[0]['lr'] = {RATE} * 0.9 ** {count}",
+        f"    weight = (1 + {0 if counts_rate else count} / 20) / (1 + setbacks)",
+        f"    (weight * loss / {every}).backward()",
+        f"    {add_to_sum}",
+        advance and f"    {advance}",
         (
             f"    if step % {every} == "
             f"0{' or step == len(loader)' * (idioms['last batches'] == 'step')}:"
@@ -347,14 +424,15 @@ def _epoch(idioms):
         _by_step(idioms) and "        for scheduler in schedulers:\n            scheduler.step()",
         has_ema and "        for mean, parameter in zip(ema.parameters(), net.parameters()):",
         has_ema and "            mean.lerp_(parameter.detach(), 0.1)",
-        "mean_loss = total / len(loader)",
+        f"mean_loss = {mean}",
     )
 
 
 def _rest(idioms):
     return _lines(
         idioms["sync inside"] and "torch.rand(1)  # as the loader of a validation does",
-        steps_after_training(idioms)
+        idioms["best"] and "setbacks += mean_loss > 0.9 * best\nbest = min(best, mean_loss)",
+        not _by_step(idioms)
         and (
             "for scheduler in schedulers:\n    "
             f"scheduler.step({'mean_loss' * (idioms['scheduler'] == 'plateau')})"

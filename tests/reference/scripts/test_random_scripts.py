@@ -15,6 +15,7 @@ from tests.reference.scripts.idioms import (
     LOOP_IDIOMS,
     PLAIN,
     SHORT_RUN,
+    VARIABLE_IDIOMS,
     draw,
     draw_balanced,
     write,
@@ -33,7 +34,7 @@ from tests.reference.scripts.threads import run_script
 pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
 
 _BATCH = 100
-_ALL_IDIOMS = IDIOMS | LOOP_IDIOMS
+_ALL_IDIOMS = IDIOMS | LOOP_IDIOMS | VARIABLE_IDIOMS
 _PLAIN = PLAIN | {"dtype": "float64"}
 _LINEAR = "LinearLR(optimizer, 1.0, 0.0, total_iters=epochs)"
 _LINEAR_DECAY = """

@@ -25,7 +25,7 @@ import torch
 from fedcore.integrations.scripts.script_side import link, main, step_hooks
 from fedcore.integrations.scripts.worker_side import processes, task
 from fedcore.tasks import TorchTask
-from fedcore.tasks.errors import TaskRefusedError
+from fedcore.tasks.errors import ResumeError, TaskRefusedError
 from tests.reference import task as reference_task
 from tests.reference.harness import Record, run_job
 
@@ -198,7 +198,9 @@ def script_threads(text, folder):
         outcome.finished[link.current_job().index] = variables
 
     def refuse(error, message, *detail, create=TaskRefusedError.__init__):
-        outcome.refusals.append(message)
+        # The worker answers such an error with another attempt, which may succeed.
+        if not isinstance(error, ResumeError):
+            outcome.refusals.append(message)
         create(error, message, *detail)
 
     replacements = [

@@ -29,28 +29,36 @@ class RateJumpCheck:
         self._rates: list[float] = []
         """The rates of the first step and of the last two."""
         self._is_resumed = False
-        self._is_within_epoch = False
+        self._first_attempt: tuple[list[float], float] | None = None
+        """The rates of the state that was loaded last, and the rate that followed them."""
+        self._has_loaded = False
 
-    def after_resume(self, *, is_within_epoch: bool) -> None:
-        """Have the next step's rate compared with the rates from before the restart."""
+    def after_resume(self) -> None:
+        """Have the next step's rate compared with the rates of the state that was restored."""
         self._is_resumed = True
-        self._is_within_epoch = is_within_epoch
 
     def has_jumped(self) -> bool:
-        """Note the rate of a step. Return whether it is the first after a restart, and a jump."""
+        """Note the rate of a step. Return whether it is the first after a restore, and a jump."""
         rate = None if self._optimizer is None else self._optimizer.param_groups[0].get("lr")
         # Reading a tensor would wait for its device.
         if not isinstance(rate, float):
             return False
-        is_jump = self._is_resumed and len(self._rates) == 3 and self._is_jump(rate)
-        self._is_resumed = False
+        is_jump = self._is_resumed and self._is_jump(rate)
+        if self._has_loaded:
+            self._first_attempt = self._rates, rate
+        self._is_resumed = self._has_loaded = False
         self._rates = [*self._rates[:1], *self._rates[1:][-1:], rate]
         return is_jump
 
     def _is_jump(self, rate: float) -> bool:
+        # A round that is repeated has to begin as it did before.
+        if self._first_attempt is not None and self._first_attempt[0] == self._rates:
+            return rate != self._first_attempt[1]
+        if len(self._rates) < 3:
+            return False
         first, earlier, last = self._rates
-        # Many schedules take large steps between two epochs, but few go back to their start.
-        if not self._is_within_epoch:
+        # A rate that changes only now and then may take large steps, but hardly back to its start.
+        if last == earlier:
             return rate == first != last
         return abs(rate - last) > max(_MAX_ACCELERATION * abs(last - earlier), _MIN_CHANGE * last)
 
@@ -61,3 +69,4 @@ class RateJumpCheck:
     def load_state_dict(self, rates: list[float]) -> None:
         """Restore what `state_dict` has returned."""
         self._rates = rates
+        self._has_loaded = True

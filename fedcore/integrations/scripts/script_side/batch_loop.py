@@ -115,11 +115,13 @@ class BatchLoop:
 
     # -- before the first batch --------------------------------------------------------------------
 
-    def begin_epoch(self, *, is_first: bool) -> None:
-        """Forget the previous epoch. ``is_first`` says that this process has had none."""
+    def after_restore(self) -> None:
+        """Note that the script has got the variables of another process, or earlier ones."""
+        self._rate_check.after_resume()
+
+    def begin_epoch(self) -> None:
+        """Forget the previous epoch."""
         position = self._position
-        if is_first and self._loop.handover.has_variables:
-            self._rate_check.after_resume(is_within_epoch=position.is_within_epoch)
         self._epoch = _Epoch(first_step_of_stretch=position.step)
         if not position.is_within_epoch:
             position.first_step_of_epoch = position.step
@@ -161,6 +163,8 @@ class BatchLoop:
         # drawn random numbers. Loading the saved state again undoes both.
         handover.load_again()
         self._epoch.is_resumed = True
+        if handover.has_variables:
+            self.after_restore()
         self._epoch.lacks_variables = not handover.has_variables
 
         has_iterators = bool(handover.variables.list_iterators())
@@ -224,6 +228,7 @@ class BatchLoop:
         if steps_without_batches and loop.round.counts_steps:
             raise TaskRefusedError(_NEEDS_BATCHES)
         self._epoch.has_pending_step = True
+        self._check_rate()
 
     def end_batch(self, rows: int) -> bool:
         """Count a batch, and return whether to fetch the next. This may wait for the next round."""
@@ -270,7 +275,6 @@ class BatchLoop:
         self._loop.report.rows.add(rows, ends_step=ends_step)
         if not ends_step:
             return
-        self._check_rate()
         self._loop.round.end_step()
         if self._loop.round.was_stopped:
             self._skip_rest()
@@ -283,8 +287,8 @@ class BatchLoop:
         iterators = self._loop.handover.variables.list_iterators()
         if iterators:
             raise ResumeError(
-                "the script's learning rate jumps after a restart, because the iterator in its "
-                f"variable {first_names(iterators, _MAX_NAMES)} starts over; count the steps in a "
+                "the script's learning rate jumps after a restart or a late round, because the iterator "
+                f"in its variable {first_names(iterators, _MAX_NAMES)} cannot be put back; count the steps in a "
                 "variable, as with step += 1, or use a scheduler"
             )
 

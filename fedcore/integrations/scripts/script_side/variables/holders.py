@@ -5,8 +5,10 @@ An object is changed in place, because the script's other objects and closures m
 
 from __future__ import annotations
 
+import itertools
 import operator
 import sys
+from collections import deque
 from contextlib import nullcontext
 from copy import deepcopy
 from enum import Enum, auto
@@ -19,7 +21,7 @@ from fedcore.integrations.scripts.checks.replayed_data import plain_bytes
 from fedcore.tasks.errors import ResumeError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from fedcore.integrations.scripts.script_side.parts import StatePart
 
@@ -180,6 +182,39 @@ class Values(Holder):
             raise ResumeError("the script has to start again to get back an array's first values")
         self.put(key, self._first_values)
         self._first_state = self._describe()
+
+
+class Count(Holder):
+    """An ``itertools.count``, or an iterator over a sequence. It can only be moved forward."""
+
+    def __init__(self, iterator: Iterator[Any]) -> None:
+        super().__init__({})
+        self._iterator = iterator
+        self._first = self._read_position()
+
+    def _read_position(self) -> float:
+        if not isinstance(self._iterator, itertools.count):
+            return -operator.length_hint(self._iterator)
+        # Only its text shows it, as in count(7) or count(3.5, 0.5).
+        value, _, step = repr(self._iterator).removeprefix("count(").removesuffix(")").partition(",")
+        return float(value) / float(step or 1)
+
+    def _count_taken(self) -> int:
+        return round(self._read_position() - self._first)
+
+    def find_changes(self) -> dict[Any, Any]:
+        """Return how many items have been taken."""
+        return {Mark.CONTENT: self._count_taken()} if self._count_taken() else {}
+
+    def put(self, key: Any, value: Any) -> None:  # noqa: ARG002 - there is one key
+        """Take items until it is that many, or raise `ResumeError` if it is more already."""
+        if value < self._count_taken():
+            raise ResumeError("the script has to start again to get an iterator's items back")
+        deque(itertools.islice(self._iterator, value - self._count_taken()), maxlen=0)
+
+    def reset(self, key: Any) -> None:
+        """Raise `ResumeError`."""
+        self.put(key, 0)
 
 
 class Stateful(Holder):

@@ -8,6 +8,7 @@ the data and the script's classes, and it never copies them.
 from __future__ import annotations
 
 import io
+import itertools
 import pickle
 import sys
 from argparse import Namespace
@@ -29,6 +30,7 @@ from fedcore.integrations.scripts.script_side.loaders import (
 )
 from fedcore.integrations.scripts.script_side.state import parts_of_all
 from fedcore.integrations.scripts.script_side.variables.holders import (
+    Count,
     Holder,
     Items,
     Stateful,
@@ -49,6 +51,7 @@ SCALARS = (type(None), bool, int, float, complex, str, bytes, np.generic)
 _MAX_CHILDREN = 2_000
 """The items of a larger container are data. Their order is watched, but not their content."""
 _MAX_OBJECTS = 20_000
+_COUNTING = (itertools.count, *(type(iter(items)) for items in ([], (), range(0), np.zeros(0))))
 
 
 class Pickled(NamedTuple):
@@ -94,10 +97,9 @@ class ObjectWatch:
     def _visit(self, address: Address, value: Any) -> dict[Any, Any]:
         """Note an object, and return those in it that get an address too."""
         self._addresses[id(value)] = address
-        if has_position(value):
-            self.iterators.append(address)
         holder = self._hold(value) if len(self.holders) < _MAX_OBJECTS else None
         if holder is None:
+            self.iterators += [address] if has_position(value) else []
             return {}
         self.holders[address] = holder
         items = holder.first_items if isinstance(holder, Items) else []
@@ -123,6 +125,8 @@ class ObjectWatch:
             return None
         if is_array(value):
             return Values(value) if self._can_watch(value) else None
+        if isinstance(value, _COUNTING):
+            return Count(value)
         if isinstance(value, dict):
             return hold_dict(value)
         if isinstance(value, list | deque | set):
