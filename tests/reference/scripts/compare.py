@@ -158,11 +158,10 @@ def check(script, scenario):
         assert not succeeded
         return {}
     # Only a script that takes its rate from a generator cannot be put back.
-    if script.idioms["counter"] == "generator" and outcome.refusals:
-        assert all("in its variable ticks" in message for message in outcome.refusals)
-        if not succeeded:
-            return {}
-        outcome.refusals.clear()  # the other workers have completed the job
+    has_stopped = "in its variable ticks cannot be put back" in str(record.events)
+    assert script.idioms["counter"] == "generator" or not has_stopped
+    if has_stopped and not succeeded:
+        return {}
     assert not outcome.refusals, f"refused: {outcome.refusals[0]}"
     assert succeeded, f"the job has not succeeded: {record.summary and record.summary['message']}"
     events = counted_updates(record.events)
@@ -178,7 +177,7 @@ def check(script, scenario):
         for variables in outcome.finished.values()
         if "checkpoint" in variables
     ]
-    if script.idioms["sync inside"] and not is_disturbed:
+    if script.idioms["sync inside"] and not (is_disturbed or has_stopped):
         assert len(checkpoints) == spec["workers.replicas"], "a loop has not seen the final model"
     expected, reports = fedavg(script, scenario, updates)
     if spec["workers.replicas"] == 1 and not faults.first_rounds:
