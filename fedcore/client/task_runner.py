@@ -157,9 +157,10 @@ class TaskRunner:
         self._task_index = context.index
         self.caveats = context.caveats
         """What has been noticed about the task so far."""
-        seeding = seeded(
-            "create", self._job_seed, self._task_index, secret=self._secret, is_setup=True
-        )
+        # Workers that read the same file have to hold out the same rows.
+        shares_seed = context.run_rules.shares_seed and not self._secret.always
+        seed_index = 0 if shares_seed else self._task_index
+        seeding = seeded("create", self._job_seed, seed_index, secret=self._secret, is_setup=True)
         with self._user_code(CREATING_TASK), creating_task(context), seeding:
             self._task = _create(create_task, cast("_Context", context))
             profile = read_profile(self._task, trains=self._trains)

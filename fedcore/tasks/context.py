@@ -37,6 +37,16 @@ def temporary_state_dir() -> Path:
 
 
 @dataclass(frozen=True, slots=True)
+class RunRules:
+    """What holds only in a run that has begun in format 4 or later."""
+
+    shares_seed: bool = False
+    """Whether all workers without a secret seed create their tasks with that of worker 0."""
+    needs_samples: bool = False
+    """Whether a stream has to state its samples, because they weight its update."""
+
+
+@dataclass(frozen=True, slots=True)
 class Context:
     """Argument of an entrypoint: the worker for which it creates the task.
 
@@ -82,6 +92,8 @@ class Context:
         What FedCore's checks have noticed about the task. The job's result shows it.
     sums : Sums
         What `fedcore.sum_across_sites` uses. By default, each total is the task's own value.
+    run_rules : RunRules
+        For FedCore's own use.
     """
 
     index: int
@@ -99,6 +111,7 @@ class Context:
     is_baseline: bool = field(default=False, kw_only=True)
     caveats: CaveatList = field(default_factory=CaveatList, kw_only=True, repr=False, compare=False)
     sums: Sums = field(default_factory=Sums, kw_only=True, repr=False, compare=False)
+    run_rules: RunRules = field(default_factory=RunRules, kw_only=True, repr=False, compare=False)
 
     @property
     def evaluate_only(self) -> bool:
@@ -127,7 +140,10 @@ def context_arguments(welcome: Welcome) -> dict[str, Any]:
         # The tasks of the evaluators are numbered after those that train.
         index = welcome.replicas + welcome.evaluator
         is_private = bool(welcome.trained_privately)
+    is_new_run = welcome.run_format is not None
+    has_weights = welcome.replicas > 1 and welcome.evaluator is None and not welcome.equal_weights
     return {
+        "run_rules": RunRules(shares_seed=is_new_run, needs_samples=is_new_run and has_weights),
         "index": index,
         "replicas": welcome.replicas,
         "seed": welcome.seed,

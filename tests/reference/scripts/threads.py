@@ -57,7 +57,7 @@ class Outcome:
 class _PerThread(threading.local):
     """Stands in for the state that `link` keeps for its process."""
 
-    job = connection = loop = None
+    job = connection = loop = seeds = None
 
 
 class _OwnListeners(threading.local):

@@ -165,7 +165,7 @@ class BatchLoop:
         self._epoch.is_resumed = True
         if handover.has_variables:
             self.after_restore()
-        self._epoch.lacks_variables = not handover.has_variables
+        self._epoch.lacks_variables = not (handover.has_variables and handover.variables.is_on)
 
         has_iterators = bool(handover.variables.list_iterators())
         has_other_rows = self._replay_check.has_differed(

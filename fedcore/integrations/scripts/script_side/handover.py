@@ -13,6 +13,8 @@ from fedcore.integrations.scripts.files import ScriptFiles, Shard, raw_bytes
 from fedcore.integrations.scripts.opacus import History, OpacusTraining
 from fedcore.integrations.scripts.script_side import link
 from fedcore.integrations.scripts.script_side.state import ClientState
+from fedcore.integrations.scripts.script_side.variables.own_variables import OwnVariables
+from fedcore.integrations.scripts.script_side.variables.script_code import ScriptCode
 from fedcore.tasks.errors import TaskRefusedError
 from fedcore.tasks.seeds import draws_privacy_noise, reseed
 
@@ -43,10 +45,18 @@ class Handover:
         What the script has passed beside its model.
     own_objects : sequence
         FedCore's own counters and checks, whose state is kept in the same way.
+    keeps_variables : bool
+        Whether the script's own variables are part of the state.
     """
 
     def __init__(
-        self, job: ScriptJob, model: ScriptModel, objects: Sequence[Any], own_objects: Sequence[Any]
+        self,
+        job: ScriptJob,
+        model: ScriptModel,
+        objects: Sequence[Any],
+        own_objects: Sequence[Any],
+        *,
+        keeps_variables: bool,
     ) -> None:
         self._job = job
         self._model = model
@@ -62,14 +72,41 @@ class Handover:
             )
         self._kept: _Loaded | None = None
 
+        self.code = ScriptCode(link.process.project)
+        passed = [*objects, *self.state.owners]
+        self.variables = OwnVariables(self.code, job.code, model, passed, is_on=keeps_variables)
+        self.has_variables = True
+        """False after loading a state without them: one of format 3, or after a lost disk."""
+        self._current: bytes | None = None
+        """The state that was saved or loaded last, unless the script has trained since."""
+
+    def save_state(self, *, is_within_epoch: bool, defers_file: bool = False) -> bytes:
+        """Return the client state. See `ClientState.save`."""
+        variables = self.variables.save(is_within_epoch=is_within_epoch)
+        self._current = self.state.save(
+            variables, is_within_pass=is_within_epoch, defers_file=defers_file
+        )
+        return self._current
+
+    def begin_training(self) -> None:
+        """Forget the last saved state, which training is about to leave."""
+        self.state.latest_arrays.forget()
+        self._current = None
+
     def read_arrays(self) -> Weights:
         """Return the arrays that the worker has sent last, with their shapes and dtypes."""
         return self._files.read_weights({})
 
-    def load(self, state: bytes, noisy_steps: History) -> None:
-        """Restore a client state, and load the model that the worker has sent."""
+    def load(self, state: bytes, noisy_steps: History) -> bool:
+        """Restore a client state, and load the model that the worker has sent.
+
+        Return whether the script's variables were restored. From one round to the next they are
+        not, and so keep their identities and what ``evaluate`` has put into them.
+        """
         self._kept = None
+        is_other_state = state != self._current
         self._restore(state, noisy_steps, weights=None)
+        return is_other_state and self.has_variables
 
     def keep_loaded(self, state: bytes, noisy_steps: History) -> None:
         """Keep the arguments and the model of the latest `load`, for `load_again`."""
@@ -83,6 +120,7 @@ class Handover:
     def load_again(self) -> None:
         """Load what was kept, and so undo whatever the script has changed since."""
         assert self._kept is not None
+        self._current = None
         self._restore(*self._kept)
 
     def forget_loaded(self) -> None:
@@ -91,7 +129,12 @@ class Handover:
 
     def _restore(self, state: bytes, noisy_steps: History, weights: Weights | None) -> None:
         """Load a client state, and these weights or else those in the worker's file."""
-        self.state.load(state)  # first, because an object's state may include the model
+        variables = self.state.load(state)  # first, because an object's state may include the model
+        if state != self._current:
+            self.has_variables = variables is not None
+            if self.has_variables:
+                self.variables.restore(variables)
+        self._current = state
         self.opacus.restore(noisy_steps)
         release_freed_memory()
         if weights is None:

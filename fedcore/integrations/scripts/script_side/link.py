@@ -9,6 +9,7 @@ import threading
 import time
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from fedcore.integrations.scripts.messages import ScriptProgress, ScriptReply, ScriptVerdict
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
         ScriptJob,
         ScriptWork,
     )
+    from fedcore.integrations.scripts.script_side.own_seeds import OwnSeeds
     from fedcore.tasks.task import Weights
 
 _PID = os.getpid()
@@ -40,6 +42,10 @@ class _Process:
     job: ScriptJob | None = None
     connection: Connection | None = None
     loop: Any = None
+    project: Path = Path()
+    """The folder in which the script was started."""
+    seeds: OwnSeeds | None = None
+    """None if the process has its own seed from the start."""
     has_made_sum: bool = False
 
 
@@ -49,6 +55,7 @@ process = _Process()
 
 def attach(job: ScriptJob, connection: Connection) -> None:
     """Make this process part of a job."""
+    process.project = Path.cwd()
     process.job = job
     process.connection = connection
 

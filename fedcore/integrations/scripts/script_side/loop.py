@@ -52,6 +52,7 @@ from fedcore.integrations.scripts.script_side.loaders import site_batch_size, si
 from fedcore.integrations.scripts.script_side.metrics import run_evaluation
 from fedcore.integrations.scripts.script_side.passes import start_persistent_workers
 from fedcore.integrations.scripts.script_side.report import TrainingReport
+from fedcore.integrations.scripts.script_side.rejoining import Rejoining
 from fedcore.integrations.scripts.script_side.schedules import Schedules
 from fedcore.integrations.scripts.script_side.stages import LoopStage, ScriptPosition
 from fedcore.integrations.scripts.script_side.state import wrap_model
@@ -118,6 +119,8 @@ class Loop:
 
     steps_per_epoch: int | None = None
     """If it is known, a round can last for a fraction of an epoch."""
+    keeps_variables = True
+    """Whether the script's own variables are part of the client state."""
 
     def __init__(
         self,
@@ -133,6 +136,9 @@ class Loop:
             raise TaskRefusedError(
                 "a script can have only one federated training loop; run one job for each"
             )
+        if link.process.seeds is not None:
+            link.process.seeds.apply()
+
         # What the script has passed.
         self.job = link.process.job
         self.model = wrap_model(model, share, objects)
@@ -169,7 +175,11 @@ class Loop:
         # Save the loop's counters with the script's state. Pass a stand-in, because the loop itself
         # is iterable and would be taken for data.
         counters = SimpleNamespace(state_dict=self.state_dict, load_state_dict=self.load_state_dict)
-        self.handover = Handover(self.job, self.model, objects, [counters, *self.batches.checks])
+        own_objects = [counters, *self.batches.checks]
+        self.handover = Handover(
+            self.job, self.model, objects, own_objects, keeps_variables=self.keeps_variables
+        )
+        self._rejoining = Rejoining(self)
         self._link = link.WorkerLink()
         link.process.loop = self
 
@@ -212,6 +222,7 @@ class Loop:
         if not self.stage.is_training:
             return  # an earlier call has ended this epoch
 
+        self._rejoining.note_pause()
         # The epoch's training is done. If it completes the round, this waits for the next model.
         self._end_epoch(WaitingPlace.IN_SYNC)
         has_new_model = self.stage is LoopStage.REST_OF_EPOCH
@@ -242,16 +253,10 @@ class Loop:
         self._link.fall_silent()
 
     def log_for_script(self, metrics: dict[str, Any], samples: int | None) -> None:
-        """Carry out `fedcore.log`, but do not trust what a resumed epoch has added up."""
+        """Carry out `fedcore.log`."""
         # Ignore what a resumed epoch logs before its batches: that code has already run once.
         if self.stage is LoopStage.BEFORE_BATCHES and self.position.is_within_epoch:
             metrics = {}
-
-        # Warn of what it logs after its batches: usually a mean, which lacks the earlier batches.
-        has_metrics = any(value is not None for value in metrics.values())
-        if has_metrics and self.batches.is_resumed and self.stage is LoopStage.AFTER_BATCHES:
-            self.report.caveats.add(CaveatKind.PARTIAL_SUMS)
-
         self.log(metrics, None if samples is None else self._complete_samples(samples))
 
     def set_samples(self, samples: int) -> None:
@@ -260,13 +265,10 @@ class Loop:
         self.report.knows_samples = True
 
     def _complete_samples(self, samples: int) -> int:
-        """Return the samples to report. A resumed epoch may have counted only some of them."""
-        if not self.batches.is_resumed:
-            return samples
-        if self.report.knows_samples:
+        """Return the samples to report. Without its variables, an epoch has counted only some."""
+        if self.batches.lacks_variables and self.report.knows_samples:
             assert self.report.samples is not None
             return self.report.samples
-        self.report.caveats.add(CaveatKind.PARTIAL_SUMS)
         return samples
 
     def log(self, metrics: dict[str, Any], samples: int | None = None) -> None:
@@ -313,6 +315,9 @@ class Loop:
             position.skipped_epochs = 0
         # This notes the epoch's first step, which a trainer moves when it skips epochs.
         self.batches.begin_epoch()
+        self.handover.variables.begin_epoch(
+            is_resumed=position.is_within_epoch, is_known=self.handover.has_variables
+        )
         self._prepare_data_order()
 
     def _prepare_data_order(self) -> None:
@@ -352,6 +357,7 @@ class Loop:
     def _end_epoch_after_sync(self) -> None:
         """Offer a checkpoint, because only now could a new process go on from here."""
         self._has_rest_of_epoch = False
+        self._rejoining.note_rest_of_epoch()
         if not self.round.counts_steps:  # otherwise the next step offers one
             self._link.offer_checkpoint(self)
 
@@ -363,6 +369,7 @@ class Loop:
                 "the loop changes the model after fedcore.sync; inside fedcore.epochs, call it "
                 "when the epoch's training is done"
             )
+        self._rejoining.note_rest_of_epoch()
         return self._save_state()
 
     # -- work that is left out ---------------------------------------------------------------------
@@ -411,8 +418,7 @@ class Loop:
     def begin_round(self, order: ScriptWork) -> None:
         """Prepare the training from the global model that has been loaded."""
         self._check_script_has_steps_left()
-        # Drop the cached arrays of the last saved state, which training is about to change.
-        self.handover.state.latest_arrays.forget()
+        self.handover.begin_training()
 
         # Set up the round, with the rules that correct its gradients, such as FedProx's.
         extra = self.handover.read_arrays() if order.has_extra else {}
@@ -523,6 +529,8 @@ class Loop:
                     reply = self.collect()
                 case ScriptCommand.SAVE:
                     self.handover.state.finish_save()
+                case ScriptCommand.REJOIN:
+                    reply = self._rejoin(argument)
                 case ScriptCommand.EVALUATE:
                     reply = self._evaluate()
                 case ScriptCommand.TRAIN:
@@ -548,6 +556,9 @@ class Loop:
     def _describe(self) -> Description:
         """Return what the worker has to know about the script before the first round."""
         refuse_faulty_metrics()
+        # The script may yet log its samples. Otherwise, there is no need to train a round first.
+        if self.job.steps is not None and not self.handover.code.passes_samples:
+            self._check_samples()
         opacus = self.handover.opacus
         # A round that ends early gets a higher weight, which would amplify the noise of Opacus.
         can_stop_early = self.schedules.can_skip and not opacus.is_used
@@ -562,6 +573,15 @@ class Loop:
             batch_size=self.rows_per_step(),
             personal=list(self.model.personal),
         )
+
+    def _check_samples(self) -> None:
+        """Raise `TaskRefusedError` if the weight of this worker's updates is unknown."""
+        if self.job.needs_samples and not self.report.knows_samples:
+            raise TaskRefusedError(
+                "the training data has no length, so its weight in the mean is unknown; pass "
+                "samples=N to fedcore.epochs or fedcore.federate, or set aggregation.weighting to "
+                "equal"
+            )
 
     def count_samples(self) -> int | None:
         """Return the number of samples if the script has not given it, or None if it is unknown."""
@@ -581,7 +601,9 @@ class Loop:
         if self._export is not None:
             self._load_for_export(self._export)
             return
-        self.handover.load(state, noisy_steps)
+        has_restored_variables = self.handover.load(state, noisy_steps)
+        if has_restored_variables:
+            self.batches.after_restore()
         self._saved_models.after_load()
         # To resume an epoch, the `BatchLoop` has to load all of this once more.
         if self.position.is_within_epoch:
@@ -602,10 +624,12 @@ class Loop:
         work = self.round.work
         extra = self.round.finish()
         names_to_change = self.model.before_send()  # the tensors that training should have changed
-        self.report.caveats.extend(self.batches.caveats())
         refuse_faulty_metrics()
         if self.report.samples is None and work.steps is not None:
+            self._check_samples()
             self.report.weigh_stream(work.steps, self.job.processes)
+
+        is_paused = self._has_rest_of_epoch and not self.position.is_within_epoch
 
         # 2. Write the model. The client state is written later, perhaps during the upload.
         snapshot = replace(
@@ -614,6 +638,7 @@ class Loop:
             has_stepped=self.model.has_stepped(),
             whole_epochs=not self.round.stops_within_epochs,
             rows=None if work.steps is None else self.report.rows.different,
+            position=self._rejoining.describe(is_paused=is_paused) if self.can_rejoin() else None,
         )
 
         # 3. Free memory for the worker, which now reads the weights.
@@ -655,11 +680,27 @@ class Loop:
         epochs = max(self.epochs_run, self.position.epoch)
         return ScriptEnd(epochs=epochs, steps=self.batches.steps_so_far(), caveats=caveats)
 
+    # -- after a lost disk -------------------------------------------------------------------------
+
+    def can_rejoin(self) -> bool:
+        """Return False if the loop itself has a state that no position can replace."""
+        return not self._rule_state
+
+    def catch_up(self) -> None:
+        """Bring a trainer's own counters from their start to the loop's position."""
+
+    def _rejoin(self, position: list[int]) -> bytes:
+        """Carry out REJOIN. The state has no variables, since they begin anew."""
+        self.handover.begin_training()
+        self._rejoining.move_to(position)
+        self.catch_up()
+        return self.handover.state.save(is_within_pass=self.position.is_within_epoch)
+
     # -- the loop's own part of the client state ---------------------------------------------------
 
     def _save_state(self, *, defers_file: bool = False) -> bytes:
-        is_within_pass = self.position.is_within_epoch
-        return self.handover.state.save(is_within_pass=is_within_pass, defers_file=defers_file)
+        is_within_epoch = self.position.is_within_epoch
+        return self.handover.save_state(is_within_epoch=is_within_epoch, defers_file=defers_file)
 
     def state_dict(self) -> _LoopState:
         """Return the position, the samples, and the rules' arrays, of any shape and dtype."""

@@ -21,8 +21,10 @@ from fedcore.integrations.scripts.messages import (
 )
 from fedcore.integrations.scripts.project_copy import confine, explain_denial
 from fedcore.integrations.scripts.script_side import link, loop
+from fedcore.integrations.scripts.script_side.own_seeds import OwnSeeds
 from fedcore.integrations.scripts.torchrun import reporting_refused_children
 from fedcore.tasks.errors import (
+    ResumeError,
     TaskRefusedError,
     TaskSetupError,
     describe_error,
@@ -57,13 +59,17 @@ def main() -> None:
         secret = SeedSecret(lambda: job.seed_secret, job.always_secret)
     try:
         with (
-            seeded("script", job.seed, rank, secret=secret, is_setup=True),
+            seeded("script", job.seed, 0 if job.shares_seed else rank, secret=secret, is_setup=True),
             reporting_refused_children(),
         ):
+            is_first_process = job.index == 0 and rank == 0
+            if job.shares_seed and not is_first_process:
+                link.process.seeds = OwnSeeds("loop", job.seed, job.index, rank)
             end = _run_script(job.argv[0])
     except BaseException as error:  # noqa: BLE001 - user code
         # The user of an export sees this output, and a refusal needs no traceback.
-        if not (job.is_export and isinstance(error, TaskRefusedError)):
+        is_refused_export = job.is_export and isinstance(error, TaskRefusedError)
+        if not is_refused_export and not isinstance(error, ResumeError):
             traceback.print_exc()
         failure = replace(_describe_failure(error, job), frames=format_frames(error))
         connection.send((ScriptReply.FAILED, failure))
@@ -87,7 +93,8 @@ def _run_script(path: str) -> ScriptEnd:
 def _describe_failure(error: BaseException, job: ScriptJob) -> ScriptFailure:
     if isinstance(error, TaskSetupError):
         is_refusal = isinstance(error, TaskRefusedError)
-        return ScriptFailure(error.message, error.detail, is_refusal=is_refusal)
+        cannot_resume = isinstance(error, ResumeError)
+        return ScriptFailure(error.message, error.detail, is_refusal, cannot_resume)
     message = describe_error(error)
     if isinstance(error, OSError) and error.errno in NO_SPACE:
         message += ": the worker's disk is full; free some space, or enlarge its volume"

@@ -279,6 +279,8 @@ class _SyncLoop(Loop):
         self._sync_stage = _SyncStage.NEW
         self._unread: set[str] = set()
         """The attributes of the latest result that the script has not read."""
+        # With a tree, the variables hold the model, and the script passes whatever else it needs.
+        self.keeps_variables = hasattr(model, "load_state_dict")
         stateful = [self._plain, *with_schedules(passed, job.length)]
         super().__init__(
             model, *stateful, samples=samples, evaluate=evaluate, share=share, agree=agree
@@ -319,6 +321,10 @@ class _SyncLoop(Loop):
     def follows_epochs(self) -> bool:
         """Whether the script has read `Synced.epochs` after its latest call, and not only once."""
         return self._sync_stage is _SyncStage.TRAINING and "epochs" not in self._unread
+
+    def can_rejoin(self) -> bool:
+        """Return False if the script has plain values, which may count its steps."""
+        return super().can_rejoin() and not self._plain.by_position
 
     def sees_state_between_batches(self) -> bool:
         """Return False if the script has values that reach the loop only with the next `sync`."""

@@ -48,12 +48,17 @@ def describe_job(path: str, context: Context, files: Path) -> ScriptJob:
         is_told_length=any("{epochs}" in word or "{steps}" in word for word in arguments),
         uses_torchrun=processes is not None,
         evaluate_only=context.evaluate_only,
+        shares_seed=context.run_rules.shares_seed,
+        needs_samples=context.run_rules.needs_samples,
         sum_threshold=context.sums.threshold,
     )
     secret = current_secret()
     if secret is None:
         return job
-    return replace(job, seed_secret=secret.read(), always_secret=secret.always)
+    shares_seed = job.shares_seed and not secret.always
+    return replace(
+        job, seed_secret=secret.read(), always_secret=secret.always, shares_seed=shares_seed
+    )
 
 
 def identify_script(folder: Path, argv: list[str]) -> str:

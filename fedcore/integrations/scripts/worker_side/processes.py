@@ -33,6 +33,7 @@ from fedcore.integrations.scripts.torchrun import launcher_arguments, launcher_v
 from fedcore.tasks.errors import (
     ChildTracebackError,
     OutOfMemoryError,
+    ResumeError,
     TaskRefusedError,
     TaskSetupError,
 )
@@ -302,6 +303,8 @@ def _explain_early_end(script: str, unit: str, done: int, planned: float | None)
 def _rebuild_error(failure: ScriptFailure) -> TaskSetupError:
     """Return the error that the worker raises for a failure in the script's process."""
     error_type = TaskRefusedError if failure.is_refusal else TaskSetupError
+    if failure.cannot_resume:
+        error_type = ResumeError
     error = error_type(failure.message, failure.detail)
     # A site's trial looks among the causes for a module that has to be installed.
     if failure.missing_module is not None:

@@ -17,6 +17,7 @@ from xxhash import xxh3_128_hexdigest
 from fedcore.client.array_file import read_arrays, write_arrays
 from fedcore.integrations.scripts.pickling import state_file
 from fedcore.tasks.errors import TaskSetupError
+from fedcore.tasks.rejoining import POSITION, REJOIN_AT
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -30,6 +31,8 @@ _FILE_NAME = "file-name"
 """Key of an amendment: the name under which it was written."""
 _PAUSED = "paused"
 """Key of the client state: whether the script had paused in the middle of an epoch."""
+_HAS_VARIABLES = "has-variables"
+"""Key of the client state since format 4, whose states have the script's own variables."""
 _PREVIOUS_FILES = "previous-files"
 """Key of the client state: the files of the state that it was trained from. A restarted coordinator
 may go back to that one."""
@@ -49,12 +52,23 @@ class ScriptStates:
         self._client_state = client_state
         self._files = files
 
-    def save(self, states: Sequence[bytes], *, is_paused: bool) -> None:
-        """Replace the client state."""
+    def save(
+        self, states: Sequence[bytes], *, is_paused: bool, position: Sequence[int] | None = None
+    ) -> None:
+        """Replace the client state. From ``position``, the script could go on without it."""
         previous_files = json.dumps(self.file_names()).encode()
         self._client_state[_PREVIOUS_FILES] = np.frombuffer(previous_files, np.uint8)
         self._client_state[_PAUSED] = np.array(is_paused)
+        self._client_state[_HAS_VARIABLES] = np.ones((), bool)
         self._client_state.update(_to_arrays(states))
+        self._client_state.pop(POSITION, None)
+        if position is not None:
+            self._client_state[POSITION] = np.array(position, np.int64)
+
+    def take_rejoin_position(self) -> list[int] | None:
+        """Return where the script has to go on, once, if its worker has lost the client state."""
+        position = self._client_state.pop(REJOIN_AT, None)
+        return None if position is None else list(position.tolist())
 
     def amend(self, states: Sequence[bytes]) -> None:
         """Store the states at the end of the epoch in which the saved ones had paused."""
@@ -85,8 +99,9 @@ class ScriptStates:
         return _from_arrays(arrays)
 
     def is_mid_epoch(self) -> bool:
-        """Return whether the latest states lack the rest of their epoch."""
-        return bool(self._client_state[_PAUSED]) and not self._amendment().exists()
+        """Return whether the latest states lack the rest of their epoch, and can still run it."""
+        is_paused = bool(self._client_state[_PAUSED]) and _HAS_VARIABLES in self._client_state
+        return is_paused and not self._amendment().exists()
 
     def file_names(self) -> list[str]:
         """Return the names of the files that the latest states need."""

@@ -93,11 +93,14 @@ class OwnVariables:
     model : ScriptModel
     passed : sequence
         The objects whose state the loop saves in any case.
+    is_on : bool
+        If false, no variable ever counts as changed.
     """
 
     def __init__(
-        self, code: ScriptCode, checksum: str, model: ScriptModel, passed: Sequence[Any]
+        self, code: ScriptCode, checksum: str, model: ScriptModel, passed: Sequence[Any], *, is_on: bool
     ) -> None:
+        self.is_on = is_on
         self._code = code
         self._checksum = checksum
         self._model = model
@@ -204,6 +207,8 @@ class OwnVariables:
 
     def _find_changes(self) -> dict[Slot, Any]:
         """Return the values that differ from the start of the loop."""
+        if not self.is_on:
+            return {}
         changes = {
             slot: value
             for slot, value in self._read_variables().items()
