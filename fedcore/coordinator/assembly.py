@@ -17,6 +17,7 @@ from fedcore.engine.features.divergence import Divergence
 from fedcore.engine.features.model_meaning import ModelMeaning
 from fedcore.engine.features.model_selection import ModelSelection, SelectionState
 from fedcore.engine.features.progress_events import ProgressEvents
+from fedcore.engine.features.rejoin_positions import RejoinPositions
 from fedcore.engine.features.sample_limits import SampleLimits
 from fedcore.engine.features.sample_ratio import SampleRatio, weights_by_samples
 from fedcore.engine.features.strategy import StrategyRounds
@@ -168,7 +169,7 @@ def _client_features(state: SharedState, scheme: Scheme) -> list[Feature]:
     if state.spec.simulation is not None:
         return [scheme.create_simulation(state)]
     # A simulation makes these checks in its workers.
-    checks = [SampleLimits(state), ClientStates(state)]
+    checks = [SampleLimits(state), ClientStates(state), RejoinPositions(state)]
     if weights_by_samples(state.spec):
         checks.append(SampleRatio(state))
     return checks

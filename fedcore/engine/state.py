@@ -34,8 +34,8 @@ from fedcore.engine.slots import sites_by_slot
 from fedcore.protocol.events import QuorumLost, QuorumRegained, RoundDeadlineMissed, UpdateReceived
 from fedcore.protocol.messages import Base, weights_path
 from fedcore.protocol.reasons import Result
-from fedcore.spec.quorum import required, sample_size
 from fedcore.protocol.run_files import RUN_FORMAT
+from fedcore.spec.quorum import required, sample_size
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -68,7 +68,7 @@ class CaveatKind(StrEnum):
     SAMPLES_UNDERCOUNTED = auto()
     """A task that has stopped early has reported only the samples that it has seen."""
     STATE_LOST = auto()
-    """The worker no longer has its client state, and goes on from the initial one."""
+    """The worker no longer has its client state, and has rejoined without it."""
     RARE_CHECKPOINTS = auto()
     """The worker saves its training less often than the job asks, because that takes too long."""
     EPOCH_CUT_SHORT = auto()
@@ -78,13 +78,18 @@ class CaveatKind(StrEnum):
 RETIRED = frozenset(
     {
         CaveatKind.KNOWN_FAULT,
+        CaveatKind.RATE_JUMPED,
+        CaveatKind.OTHER_ROWS,
+        CaveatKind.PARTIAL_SUMS,
         CaveatKind.OTHER_SETTINGS,
+        CaveatKind.STREAM_WEIGHT,
         CaveatKind.NO_UPLOAD,
         CaveatKind.NO_BEST_MODEL,
         CaveatKind.PERSONAL_UNTRAINED,
         CaveatKind.EVALUATED_PART,
         CaveatKind.MISCOUNTED_CASES,
         CaveatKind.SAMPLES_UNDERCOUNTED,
+        CaveatKind.EPOCH_CUT_SHORT,
     }
 )
 """The kinds that only stored runs have. Their causes are now fixed, refused, or told elsewhere."""
@@ -188,10 +193,6 @@ class CaveatList:
         """Add caveats."""
         for caveat in caveats:
             self.add(caveat.kind, *caveat.values)
-
-    def forget_last_round(self) -> None:
-        """Drop the caveats that are about a round, because the next report is about another one."""
-        self._by_kind = {caveat.kind: caveat for caveat in self if not caveat.rule.is_about_a_round}
 
 
 def drop_unknown_kinds(caveats: Any) -> Any:

@@ -108,8 +108,8 @@ SENTENCES = {
         "that data less weight; count all samples, not only those that were seen"
     ),
     CaveatKind.STATE_LOST: (
-        "{workers} lost the client state and continued from the initial state, so the result "
-        "differs from an undisturbed run"
+        "{workers} lost the client state, so the optimizer's moments, the order of the data and "
+        "the script's own variables began anew"
     ),
     CaveatKind.RARE_CHECKPOINTS: (
         "{workers} saved checkpoints less often than task.checkpointSeconds, because saving was "

@@ -2,7 +2,6 @@
 
 import pytest
 
-from fedcore.protocol.caveats import CaveatKind
 from tests.reference.local_round.ways import Recipe, draw, draw_late
 
 pytestmark = [pytest.mark.examples, pytest.mark.fresh_process, pytest.mark.filterwarnings("ignore")]
@@ -72,8 +71,8 @@ model.fit(Unseen(), epochs=length, shuffle=False, verbose=0)
 
 
 @pytest.mark.parametrize("way", ["transformers", "lightning", "keras"])
-def test_an_order_that_a_restart_changes_is_warned_of(tmp_path, monkeypatch, way):
-    from tests.reference.local_round.interrupted import warnings_after_restart
+def test_an_order_that_a_restart_changes_is_refused(tmp_path, monkeypatch, way):
+    from tests.reference.local_round.interrupted import refusal_after_restart
 
     monkeypatch.setenv("KERAS_BACKEND", "jax")
     text = _ELSEWHERE + Recipe(way, has_own_sampler=True).text()
@@ -81,7 +80,7 @@ def test_an_order_that_a_restart_changes_is_warned_of(tmp_path, monkeypatch, way
         text = text[: text.index("if IS_STREAM:")] + _OWN_BATCHES
     else:
         text = text.replace("\ntorch.manual_seed", f"{_OWN_ORDER}torch.manual_seed")
-    assert warnings_after_restart(tmp_path / "job", way, text) == (CaveatKind.OTHER_ROWS,)
+    assert "another order" in refusal_after_restart(tmp_path / "job", way, text)
 
 
 _LOGS_BY_EPOCH = """\
@@ -91,16 +90,15 @@ _LOGS_BY_EPOCH = """\
 """
 
 
-@pytest.mark.parametrize(
-    ("monitor", "expected"), [("mean", (CaveatKind.PARTIAL_SUMS,)), ("latest", ())]
-)
-def test_a_plateau_that_watches_a_partial_mean_is_warned_of(tmp_path, monitor, expected):
-    from tests.reference.local_round.interrupted import warnings_after_restart
+@pytest.mark.parametrize("monitor", ["mean", "latest"])
+def test_a_plateau_that_watches_a_partial_mean_is_refused(tmp_path, monitor):
+    from tests.reference.local_round.interrupted import refusal_after_restart
 
     plateau = f'torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer), "monitor": "{monitor}"'
     text = Recipe("lightning").text().replace('make_scheduler(), "interval": "step"', plateau)
     text = text.replace("        return compute_loss(batch)\n", _LOGS_BY_EPOCH)
-    assert warnings_after_restart(tmp_path / "job", "lightning", text) == expected
+    refusal = refusal_after_restart(tmp_path / "job", "lightning", text)
+    assert "monitors a mean" in refusal if monitor == "mean" else not refusal
 
 
 def test_a_restart_changes_no_metric_of_keras(tmp_path, monkeypatch):

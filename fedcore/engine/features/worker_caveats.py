@@ -34,7 +34,7 @@ class WorkerCaveats(Feature):
         self._record(worker, content)
 
     def _record(self, worker: Worker, content: ReportContent) -> None:
-        """Record an event for each caveat of a report that is new and matters to this job."""
+        """Record an event for each caveat of a report that is new."""
         caveats = CaveatList(content.caveats)
         # Turn lost state into a caveat. It arrives as a flag, because strategies act on it.
         if content.lost_state:
@@ -48,15 +48,9 @@ class WorkerCaveats(Feature):
                 about_round = self.state.counted.get(worker.index, 0)
                 values = [str(about_round)]
             key = (worker.index, caveat.kind, about_round)
-            if key not in self._recorded and self._matters(caveat.kind):
+            if key not in self._recorded:
                 self._recorded.add(key)
                 self.state.record(_make_event(worker.name, caveat.kind, values))
-
-    def _matters(self, kind: CaveatKind) -> bool:
-        spec = self.state.spec
-        if kind is CaveatKind.STREAM_WEIGHT:
-            return spec.workers.trainers > 1 and not spec.aggregation.has_equal_weights
-        return True
 
 
 def _make_event(worker: str, kind: CaveatKind, values: list[str]) -> WorkerAdvised | WorkerWarned:

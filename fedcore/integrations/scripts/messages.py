@@ -55,6 +55,9 @@ class ScriptJob:
     """Whether the script runs only to save the final model."""
     sum_threshold: tuple[int, int | None] = (0, 0)
     """The fields of `fedcore.tasks.sums.SumThreshold`."""
+    shares_seed: bool = False
+    needs_samples: bool = False
+    """As in `fedcore.tasks.context.RunRules`."""
     code: str = ""
     """A checksum of the script's code and arguments."""
 
@@ -98,6 +101,8 @@ class ScriptCommand(Enum):
     COLLECT = auto()
     # Write the file of the state that was collected. Without this command, LOAD does it.
     SAVE = auto()
+    # A `ScriptSnapshot.position`, after a LOAD of the first state. Answered with the client state.
+    REJOIN = auto()
     EVALUATE = auto()
     FINISH = auto()  # leave the loop
 
@@ -197,6 +202,8 @@ class ScriptFailure:
     detail: str
     is_refusal: bool = False
     """Whether it was a `TaskRefusedError`."""
+    cannot_resume: bool = False
+    """Whether it was a `ResumeError`."""
     missing_module: str | None = None
     """For a `ModuleNotFoundError`: the module's name, or empty if the error has none."""
     is_out_of_device_memory: bool = False
@@ -226,6 +233,8 @@ class ScriptSnapshot:
     whole_epochs: bool = False
     rows: int | None = None
     """After a round: as in `fedcore.client.task_profile.ScriptNotes`, but for this process."""
+    position: list[int] | None = None
+    """After a round: where a worker without this state could go on, or None if it could not."""
 
 
 @dataclass(frozen=True, slots=True)

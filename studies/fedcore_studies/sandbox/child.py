@@ -32,7 +32,7 @@ from fedcore.privacy.noise import GaussianMechanism
 from fedcore.protocol.work_terms import WorkTerms
 from fedcore.tasks.checkpoints import Checkpoints, StateGetter
 from fedcore.tasks.client_methods import call_method, find_methods
-from fedcore.tasks.context import Context, creating_task
+from fedcore.tasks.context import Context, RunRules, creating_task
 from fedcore.tasks.disclosure_thresholds import DatasetRules
 from fedcore.tasks.errors import (
     DeclinedError,
@@ -193,6 +193,7 @@ class TaskServer:
             context[name] = context[name] and Path(context[name])
         context["dataset"] = TypeAdapter(DatasetRules | None).validate_python(context["dataset"])
         context["terms"] = WorkTerms.model_validate(context["terms"])
+        context["run_rules"] = RunRules(**context["run_rules"])
         context["sums"] = Sums(self._progress.add_up, SumThreshold(*context["sums"]))
         self._context = Context(**context, log=log_task_line, state=self._state)
         os.chdir(context["job_dir"])

@@ -8,7 +8,7 @@ stay in the worker.
 from __future__ import annotations
 
 import weakref
-from dataclasses import fields, replace
+from dataclasses import asdict, fields, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -78,6 +78,7 @@ class IsolatedTask:
         values = {field.name: getattr(context, field.name) for field in fields(context)}
         del values["log"], values["state"], values["caveats"]
         values["sums"] = context.sums.threshold
+        values["run_rules"] = asdict(context.run_rules)
         self._description, arrays = self._call(
             "create", {}, entrypoint=entrypoint, context=values, spent=ledger.spent
         )
@@ -210,8 +211,7 @@ class IsolatedTask:
             _raise_failure(reply)
         self.fedcore_notes = reply.notes
         # Add to the known caveats instead of replacing them: a launcher may have started a new
-        # child, which lacks the earlier ones. Drop only those about the previous round.
-        self._caveats.forget_last_round()
+        # child, which lacks the earlier ones.
         self._caveats.extend(reply.caveats)
         return reply, arrays
 

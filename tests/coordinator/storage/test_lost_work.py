@@ -2,19 +2,14 @@
 
 import json
 import shutil
-from contextlib import closing
 from datetime import timedelta
-from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 
 from fedcore.coordinator.aggregator import Aggregator
 from fedcore.coordinator.errors import StartupError
-from fedcore.coordinator.result import ResultWriter
-from fedcore.engine.inputs_and_effects import JobEnd
 from fedcore.protocol.events import QuorumLost, QuorumRegained, RunStarted, current_time
-from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import EVENTS
 from fedcore.runs import event_log
 from fedcore.runs.caveats import describe_caveats
@@ -22,7 +17,6 @@ from fedcore.runs.continuation import RunMismatchError, reopen_run
 from fedcore.runs.event_reader import read_events
 from fedcore.runs.state import RunState
 from fedcore.runs.summary import RunSummary, summarize
-from support.caveats import values_by_worker
 from tests.reference.compare import assert_same_tensors
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario, expand
@@ -197,23 +191,14 @@ def test_a_worker_does_not_train_from_a_damaged_or_outdated_state(tmp_path, opti
     [{}, {"workers.sites": True, "security.secureAggregation.mode": "off"}],
     ids=["plain", "sites"],
 )
-def test_the_loss_of_a_client_state_is_reported(tmp_path, options):
-    assert "caveats" not in run(tmp_path, options | {"rounds": 2}).summary
+def test_a_task_that_has_lost_its_own_state_stops(tmp_path, options):
+    run(tmp_path, options | {"rounds": 2})
     shutil.rmtree(tmp_path / "state-1")
-    summary = run(tmp_path, options | {"rounds": 4}).summary
-    assert (summary["phase"], values_by_worker(summary, "state_lost", int)) == (
-        "Succeeded",
-        {"site-1" if options else "worker-1": [2]},
-    )
-
-    with closing(event_log.EventLog(run_dir := Path(summary["run_dir"]))) as log:
-        ResultWriter(run_dir, log, tmp_path / "message").write(
-            JobEnd(Phase.SUCCEEDED, EndReason.COMPLETED, "", 0)
-        )
-    message = json.loads((tmp_path / "message").read_text())
-    [caveat] = message["summary"]["caveats"]
-    assert "-1 (after round 2) lost the client state" in caveat["message"]
-    assert message["workers_with_state"] == len(list(tmp_path.glob("state-*")))
+    continued = run(tmp_path, options | {"rounds": 4})
+    updates = [event for event in continued.events if event["event"] == "update"]
+    assert {event["round"] for event in updates if event["worker"].endswith("-1")} <= {0, 1, 2}
+    cause = "its state directory cannot be used" if options else "its state of round 2 is gone"
+    assert cause in json.dumps(continued.events)
 
 
 def test_a_run_without_any_checkpoint_does_not_start_over(tmp_path):

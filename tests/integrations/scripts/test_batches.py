@@ -11,7 +11,6 @@ from pydantic import ValidationError
 
 from fedcore.integrations.scripts.script_side.passes import without_restart
 from fedcore.integrations.scripts.worker_side.task import load_script
-from fedcore.protocol.caveats import CaveatKind
 from fedcore.runs.caveats import describe_caveats
 from fedcore.runs.summary import RunSummary
 from fedcore.spec import Spec
@@ -155,7 +154,6 @@ def assert_same_rows_despite_faults(tmp_path, monkeypatch, setup):
     whole = run(tmp_path / "whole", setup)
     disturbed = run(tmp_path / "disturbed", setup, restarts={2, 4, 5}, repeats={3, 6})
     assert disturbed.accepted == whole.accepted == alone(tmp_path / "alone", monkeypatch, setup)
-    assert CaveatKind.OTHER_ROWS not in disturbed.task.caveats.kinds
     for name, array in whole.weights.items():
         np.testing.assert_array_equal(disturbed.weights[name], array)
 
@@ -204,21 +202,6 @@ for epoch in fedcore.epochs(100, model, optimizer, scheduler, loader):
 """
     expected = [[step // 7, step % 7, 0.001 * 0.5 ** (1 + step // 7)] for step in range(18)]
     assert run(tmp_path, loop=loop, restarts={2, 4}).read("seen") == expected
-
-
-@pytest.mark.parametrize(
-    ("counter", "warnings"),
-    [("next(own_counter)", (CaveatKind.RATE_JUMPED,)), ("7 * epoch + index", ())],
-)
-def test_warns_of_a_rate_that_jumps_after_a_restart(tmp_path, counter, warnings):
-    loop = f"""
-own_counter = itertools.count()
-for epoch in fedcore.epochs(100, model, optimizer, loader):
-    for index, batch in fedcore.batches(loader).enumerate():
-        optimizer.param_groups[0]["lr"] = 0.001 * 0.9 ** ({counter})
-        step(batch)
-"""
-    assert run(tmp_path, loop=loop, restarts={3}).task.caveats.kinds == warnings
 
 
 COUNTS_ITS_STEPS = {
@@ -313,21 +296,19 @@ for epoch in fedcore.epochs(1, model, optimizer, loader):
 
 
 @pytest.mark.parametrize(
-    ("loader", "batches", "batch", "is_warned"),
+    ("loader", "batches", "batch", "is_refused"),
     [
         ("own generator", "stream", "batch", False),
         ("shuffled", "stream", "batch", True),
         ("own generator", "range(99)", "next(stream)", True),
     ],
 )
-def test_a_restart_that_changes_the_rows_is_warned_of(tmp_path, loader, batches, batch, is_warned):
+def test_a_restart_that_changes_the_rows_is_refused(tmp_path, loader, batches, batch, is_refused):
     setup = f"loader = {LOADERS[loader]}"
     loop = ENDLESS.format(batches=batches, batch=batch)
     whole = run(tmp_path / "whole", setup, loop)
-    restarted = run(tmp_path / "restarted", setup, loop, restarts={5})
-    assert not whole.task.caveats.kinds
-    assert (restarted.accepted != whole.accepted) == is_warned
-    assert (CaveatKind.OTHER_ROWS in restarted.task.caveats.kinds) == is_warned
+    with pytest.raises(TaskRefusedError, match="another order") if is_refused else nullcontext():
+        assert run(tmp_path / "restarted", setup, loop, restarts={5}).accepted == whole.accepted
 
 
 @pytest.mark.parametrize(
@@ -384,17 +365,28 @@ def test_a_stream_has_the_weight_of_a_full_round_and_counts_the_rows_that_it_has
         worker.restart()
         assert worker.train().samples == 20
         assert worker.task.fedcore_notes.rows == 12  # the rest of its 14 rows
-    assert worker.task.caveats.kinds == (CaveatKind.STREAM_WEIGHT,)
 
 
-@pytest.mark.parametrize(("weighting", "is_warned"), [("samples", True), ("equal", False)])
-def test_a_warning_is_recorded_with_the_first_update(tmp_path, weighting, is_warned):
-    text = SCRIPT.format(setup="loader = DataLoader(Stream(), 2)", loop=LOOP)
+@pytest.mark.parametrize(
+    ("weighting", "line", "rounds_begun"),
+    [
+        pytest.param("samples", "pass", 0, id="before round 1"),
+        pytest.param("samples", "epoch > 9 and fedcore.log(samples=14)", 1, id="logged too late"),
+        pytest.param("samples", "fedcore.log(samples=14)", None, id="logged in time"),
+        pytest.param("equal", "pass", None, id="equal weights"),
+    ],
+)
+def test_a_stream_of_unknown_weight_is_refused(tmp_path, weighting, line, rounds_begun):
+    loop = LOOP.replace("torch.rand(1)", line)
+    text = SCRIPT.format(setup="loader = DataLoader(Stream(), 2)", loop=loop)
     text = text.replace("manual_seed(0)", "manual_seed(int(sys.argv[1]))")
     options = {"workload.steps": 2, "aggregation.weighting": weighting}
-    events = [event["event"] for event in run_text(tmp_path, text, options=options).record.events]
-    assert events.count("worker_warned") == 2 * is_warned
-    assert "worker_warned" not in events[events.index("round_closed") :]
+    record = run_text(tmp_path, text, options=options).record
+    if rounds_begun is None:
+        assert record.summary["phase"] == "Succeeded"
+        return
+    assert "pass samples=N" in record.summary["message"]
+    assert [event["event"] for event in record.events].count("round_opened") == rounds_begun
 
 
 def test_a_worker_that_always_stops_early_gets_to_all_rows_of_an_unshuffled_loader(tmp_path):

@@ -1,14 +1,16 @@
-"""What a resumed epoch feeds to the model or reports to the job is restored, or warned of."""
+"""What a resumed epoch feeds to the model or reports to the job is restored, or it is stopped."""
 
 import random
 
 import pytest
 
 from fedcore.integrations.scripts.script_side.loaders import loader_objects
-from fedcore.protocol.caveats import CaveatKind
+from fedcore.tasks.errors import TaskRefusedError
 from support.tiers import slow_except
 from tests.integrations.scripts.test_batches import (
+    ROUNDS,
     SCRIPT,
+    STEPS,
     Worker,
     assert_same_rows_despite_faults,
     run,
@@ -20,6 +22,7 @@ pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
 _SAMPLER = """
 import numpy as np
 elsewhere = np.random.default_rng(5)
+endless = (number for number in range(999))
 
 class Own:
     in_class = np.random.default_rng(5)
@@ -72,20 +75,18 @@ _RESTORED = {
         "self.python.sample(range(14), 14)",
         "torch.utils.data.ChainDataset([OwnStream()]), 2",
     ),
-}
-_OUT_OF_REACH = {
     "generator elsewhere": ("elsewhere.permutation(14).tolist()", _BY_SAMPLER),
     "counter": ("random.Random(self.passes).sample(range(14), 14)", _BY_BATCHES),
     "shuffled in place": ("random.shuffle(self.rows) or self.rows", _BY_SAMPLER),
-    "same last batch": (
-        "[(row + self.passes) % 12 for row in range(14)][:2] + [0] * 12",
-        _BY_SAMPLER,
-    ),
     "stream": ("elsewhere.permutation(14).tolist()", _AS_STREAM),
+}
+_OUT_OF_REACH = {
+    "same last batch": ("[next(endless) % 12] + [0] * 13", _BY_SAMPLER),
+    "stream": ("[next(endless) for _ in range(14)]", _AS_STREAM),
 }
 
 
-@pytest.mark.parametrize("kind", slow_except(_RESTORED, ["class attribute", "Python", "global"]))
+@pytest.mark.parametrize("kind", slow_except(_RESTORED, ["Python", "shuffled in place"]))
 def test_the_generator_of_a_sampler_or_dataset_is_restored(tmp_path, monkeypatch, kind):
     order, loader = _RESTORED[kind]
     setup = _SAMPLER.format(order=order, loader=loader)
@@ -110,26 +111,32 @@ def test_generators_are_found_inside_the_wrappers_of_pytorch():
 
 
 @pytest.mark.parametrize(("order", "loader"), _OUT_OF_REACH.values(), ids=_OUT_OF_REACH)
-def test_an_order_that_cannot_be_restored_is_warned_of(tmp_path, order, loader):
-    setup = _SAMPLER.format(order=order, loader=loader)
-    worker = run(tmp_path, setup, restarts={4})
-    assert worker.task.caveats.kinds == (CaveatKind.OTHER_ROWS,)
+def test_an_order_that_cannot_be_restored_is_refused(tmp_path, order, loader):
+    with pytest.raises(TaskRefusedError, match="another order"):
+        run(tmp_path, _SAMPLER.format(order=order, loader=loader), restarts={4})
 
 
-def test_a_stream_of_plain_numbers_that_differs_is_warned_of(tmp_path):
+def test_a_stream_of_plain_numbers_that_differs_is_refused(tmp_path):
     loop = """
-elsewhere = random.Random(5)
+endless = (number for number in range(999))
 for epoch in fedcore.epochs(100, model, optimizer, samples=7):
-    for row in fedcore.batches(elsewhere.random() for _ in range(7)):
+    for row in fedcore.batches(next(endless) / 99 for _ in range(7)):
         step(torch.tensor([row]))
 """
-    worker = run(tmp_path, loop=loop, restarts={4})
-    assert worker.task.caveats.kinds == (CaveatKind.OTHER_ROWS,)
+    with pytest.raises(TaskRefusedError, match="another order"):
+        run(tmp_path, loop=loop, restarts={4})
 
 
-def test_random_transforms_are_no_other_rows(tmp_path):
-    setup = "Rows.__getitem__ = lambda _, row: row + torch.rand(())"
-    assert not run(tmp_path, setup, restarts={2, 4}).task.caveats.kinds
+@pytest.mark.parametrize(
+    "setup",
+    [
+        "Rows.__getitem__ = lambda _, row: row + torch.rand(())",
+        "loader = DataLoader(Stream(), 2, collate_fn=lambda rows: torch.stack(rows) + torch.rand(2))",
+    ],
+    ids=["dataset", "stream"],
+)
+def test_random_transforms_are_no_other_rows(tmp_path, setup):
+    assert len(run(tmp_path, setup, restarts={2, 3}).accepted) == ROUNDS * STEPS
 
 
 _LOGGING = """
@@ -145,7 +152,7 @@ for epoch in fedcore.epochs(100, model, optimizer, {samples}):
 
 
 def _resume_and_log(folder, restart_before, samples="samples=14", before="", within="", after=""):
-    """Return the warnings, and the result of the round that ends the epoch with the restart."""
+    """Return the result of the round that ends the epoch with the restart."""
     loop = _LOGGING.format(samples=samples, before=before, within=within, after=after)
     with script_threads(SCRIPT.format(setup="", loop=loop), folder):
         worker = Worker(folder)
@@ -153,29 +160,20 @@ def _resume_and_log(folder, restart_before, samples="samples=14", before="", wit
             worker.train()
         worker.restart()
         trained = worker.train()
-    return set(worker.task.caveats.kinds) - {CaveatKind.STREAM_WEIGHT}, trained
+    return trained
 
 
-def test_a_sum_over_a_resumed_epoch_is_warned_of(tmp_path):
-    warnings, _ = _resume_and_log(tmp_path, 3, after="fedcore.log(loss=total)")
-    assert warnings == {CaveatKind.PARTIAL_SUMS}
+def test_a_sum_over_a_resumed_epoch_has_all_its_batches(tmp_path):
+    assert _resume_and_log(tmp_path, 3, after="fedcore.log(loss=total)").loss == 14
 
 
-def test_metrics_of_single_batches_need_no_warning(tmp_path):
-    warnings, trained = _resume_and_log(tmp_path, 3, within="fedcore.log(loss=len(batch))")
-    assert (warnings, trained.loss) == (set(), 2)
+def test_metrics_of_single_batches_are_those_of_the_round(tmp_path):
+    assert _resume_and_log(tmp_path, 3, within="fedcore.log(loss=len(batch))").loss == 2
 
 
 def test_the_top_of_a_resumed_epoch_is_not_logged_twice(tmp_path):
-    _, trained = _resume_and_log(tmp_path, 3, before="fedcore.log(loss=epoch)")
-    assert trained.loss == 1
+    assert _resume_and_log(tmp_path, 3, before="fedcore.log(loss=epoch)").loss == 1
 
 
-def test_samples_that_a_resumed_epoch_has_counted_do_not_change_the_weight(tmp_path):
-    warnings, trained = _resume_and_log(tmp_path, 5, after="fedcore.log(samples=total)")
-    assert (warnings, trained.samples) == (set(), 14)
-
-
-def test_samples_that_were_first_counted_in_a_resumed_epoch_are_warned_of(tmp_path):
-    warnings, _ = _resume_and_log(tmp_path, 3, samples="", after="fedcore.log(samples=total)")
-    assert warnings == {CaveatKind.PARTIAL_SUMS}
+def test_samples_that_a_resumed_epoch_has_counted_are_its_whole_weight(tmp_path):
+    assert _resume_and_log(tmp_path, 3, "", after="fedcore.log(samples=total)").samples == 14

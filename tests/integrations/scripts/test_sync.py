@@ -15,11 +15,8 @@ import fedcore
 from fedcore.integrations.scripts.script_side.model import TreeModel
 from fedcore.integrations.scripts.script_side.sync import EpochsAlone
 from fedcore.integrations.scripts.worker_side.task import load_script
-from fedcore.runs.caveats import describe_caveats
-from fedcore.runs.summary import RunSummary
 from fedcore.tasks import Context, Work, WorkTerms
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
-from support.caveats import values_by_worker
 from tests.reference.jobs import Faults, Scenario
 
 pytest.importorskip("torch")  # for the harness
@@ -61,10 +58,6 @@ for epoch in range({epochs}):
     model["w"] += 1
     fedcore.sync(model)
 """
-
-
-def is_cut_short(task):
-    return "epoch_cut_short" in task.caveats.kinds
 
 
 class Worker:
@@ -177,15 +170,17 @@ def test_the_rest_of_an_epoch_is_undone_with_its_update_and_survives_a_later_res
         assert worker.train(0, counts=False) == 10
         assert worker.train(0, counts=False) == 10
         worker.restart()
-        assert (worker.train(0), is_cut_short(worker.task)) == (10, False)
+        assert worker.train(0) == 10
         worker.restart()
-        assert (worker.train(0), is_cut_short(worker.task)) == (10, True)
-        assert (worker.train(0), is_cut_short(worker.task)) == (100, False)
+        assert worker.train(0) == 100
+        assert worker.train(0) == 1000
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("masking", ["off", "required"])
-def test_the_result_names_an_epoch_whose_rest_was_skipped(tmp_path, monkeypatch, masking):
+def test_a_worker_that_dies_in_sync_still_runs_the_rest_of_its_epoch(
+    tmp_path, monkeypatch, masking
+):
     from fedcore.integrations.scripts.worker_side.task import ScriptTask
     from tests.reference.harness import Killed
     from tests.reference.task import process
@@ -204,12 +199,8 @@ def test_the_result_names_an_epoch_whose_rest_was_skipped(tmp_path, monkeypatch,
     if masking == "required":
         options["security.secureAggregation.mode"] = masking
     record = run(tmp_path, INSIDE, options=options).record
-    assert record.model["w"].item() == pytest.approx(1 + (111 + 12 + 111) / 3)
-    assert values_by_worker(record.summary, "epoch_cut_short", int) == {"worker-1": [1]}
-    assert (
-        "worker-1 was restarted, and skipped the code after fedcore.sync in the last epoch of "
-        "round 1"
-    ) in describe_caveats(RunSummary.model_validate(record.summary))
+    assert killed
+    assert record.model["w"].item() == pytest.approx(1 + 111)
 
 
 def test_a_restarted_script_that_ignores_the_counts_ends_with_the_final_model(tmp_path):
@@ -283,7 +274,6 @@ def test_evaluations_between_rounds_change_nothing(tmp_path, loop):
         for counter in range(3):
             assert worker.train(0) == counter + 1
             assert worker.task.evaluate({"w": np.array([7.0])}).metrics == {"loss": 7}
-            assert not is_cut_short(worker.task)
 
 
 SCALAR = "tree = {'w': np.float64(1)}\n"

@@ -199,15 +199,18 @@ def assert_edited_rate_applies(folder, way, *, decays):
     np.testing.assert_allclose(steps[1], steps[0] / 2, atol=1e-6)
 
 
-def warnings_after_restart(folder, way, text):
-    """Return the warnings of a script that is restarted within its second epoch."""
+def refusal_after_restart(folder, way, text):
+    """Return why a script stops that is restarted within its second epoch, or an empty string."""
     spec = {"rounds": 2, "workers.replicas": 1, "workload.steps": 9} | _name_code(way, "", "steps")
     with _project(folder, text, spec):
         worker = InterruptedWorker(folder, spec, Faults())
         worker.train(1)
         worker.start()
-        worker.train(2)
-    return tuple(caveat.kind for caveat in worker.reports[-1].caveats)
+        try:
+            worker.train(2)
+        except WorkerExitError as error:
+            return error.status.message
+    return ""
 
 
 def _to_vector(model):

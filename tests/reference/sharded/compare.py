@@ -58,7 +58,7 @@ def run(folder, text, spec, processes):
     ):
         record = run_job(Scenario(0, spec, faults), folder)
     assert record.summary["phase"] == "Succeeded", record.summary["message"]
-    assert workers_by_kind(record.summary).keys() <= {"epoch_cut_short", "rare_checkpoints"}
+    assert workers_by_kind(record.summary) == {}
     return record
 
 

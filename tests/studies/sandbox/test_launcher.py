@@ -122,8 +122,7 @@ def test_a_script_that_has_paused_in_its_epoch_keeps_its_allocation(tmp_path):
     task = start(tmp_path, script=_PAUSES)
     train(task)
     assert task._process._idle_at == float("inf")
-    task.train({"w": np.zeros(3)}, Work(epochs=1, seed=0, round=2))
-    assert "epoch_cut_short" not in task._caveats.kinds
+    assert task.train({"w": np.zeros(3)}, Work(epochs=1, seed=0, round=2)).samples
 
 
 _COUNTS_STARTS = """

@@ -287,9 +287,9 @@ class BatchLoop:
         iterators = self._loop.handover.variables.list_iterators()
         if iterators:
             raise ResumeError(
-                "the script's learning rate jumps after a restart or a late round, because the iterator "
-                f"in its variable {first_names(iterators, _MAX_NAMES)} cannot be put back; count the steps in a "
-                "variable, as with step += 1, or use a scheduler"
+                "the script's learning rate jumps after a restart or a late round, because the "
+                f"iterator in its variable {first_names(iterators, _MAX_NAMES)} cannot be put "
+                "back; count the steps in a variable, as with step += 1, or use a scheduler"
             )
 
     def _remember_batch(self) -> None:

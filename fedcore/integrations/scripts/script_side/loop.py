@@ -51,8 +51,8 @@ from fedcore.integrations.scripts.script_side.handover import Handover
 from fedcore.integrations.scripts.script_side.loaders import site_batch_size, site_samples
 from fedcore.integrations.scripts.script_side.metrics import run_evaluation
 from fedcore.integrations.scripts.script_side.passes import start_persistent_workers
-from fedcore.integrations.scripts.script_side.report import TrainingReport
 from fedcore.integrations.scripts.script_side.rejoining import Rejoining
+from fedcore.integrations.scripts.script_side.report import TrainingReport
 from fedcore.integrations.scripts.script_side.schedules import Schedules
 from fedcore.integrations.scripts.script_side.stages import LoopStage, ScriptPosition
 from fedcore.integrations.scripts.script_side.state import wrap_model
@@ -514,7 +514,7 @@ class Loop:
 
     # -- the worker's commands ---------------------------------------------------------------------
 
-    def _serve(self, reply: object) -> None:
+    def _serve(self, reply: object) -> None:  # noqa: C901 - a table of commands
         """Answer the last command, and carry out further ones until one needs the script's code."""
         self.model.reshard()
         self._saved_models.scan()

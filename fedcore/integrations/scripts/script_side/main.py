@@ -59,7 +59,9 @@ def main() -> None:
         secret = SeedSecret(lambda: job.seed_secret, job.always_secret)
     try:
         with (
-            seeded("script", job.seed, 0 if job.shares_seed else rank, secret=secret, is_setup=True),
+            seeded(
+                "script", job.seed, 0 if job.shares_seed else rank, secret=secret, is_setup=True
+            ),
             reporting_refused_children(),
         ):
             is_first_process = job.index == 0 and rank == 0

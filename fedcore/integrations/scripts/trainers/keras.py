@@ -240,6 +240,7 @@ class _KerasTraining(Training):
 
     def __init__(self, epochs: _KerasEpochs, *args: Any, **kwargs: Any) -> None:
         self._epochs = epochs
+        self._first_rate = _adjustable_rate(epochs.model)
         super().__init__(_Weights(epochs.model), *args, **kwargs)
 
     def rows_per_step(self) -> int:
@@ -260,7 +261,29 @@ class _KerasTraining(Training):
 
     def skip_epochs(self, start: int, end: int) -> None:
         self._advance_schedule((end - start) * (self._epochs.adapter.batches_per_epoch or 0))
-        # A callback may derive each rate from the previous one.
+        self._replay_callbacks(start, end)
+
+    def can_rejoin(self) -> bool:
+        """Return False if a callback other than a ``LearningRateScheduler`` sets the rate."""
+        callbacks = self._epochs.callbacks
+        if any(isinstance(hook, keras.callbacks.ReduceLROnPlateau) for hook in callbacks):
+            return False
+        has_plan = any(
+            isinstance(hook, keras.callbacks.LearningRateScheduler) for hook in callbacks
+        )
+        return has_plan or _adjustable_rate(self._epochs.model) == self._first_rate
+
+    def catch_up(self) -> None:
+        model, position = self._epochs.model, self.position
+        batches = position.step * _batches_per_step(model) * model.steps_per_execution
+        self._advance_schedule(batches)
+        # An epoch that is resumed has had its callbacks. `skip_epochs` adds those left out.
+        self._replay_callbacks(
+            0, position.epoch - position.skipped_epochs + position.is_within_epoch
+        )
+
+    def _replay_callbacks(self, start: int, end: int) -> None:
+        """Let the schedulers see these epochs, since each rate may follow from the one before."""
         for epoch in range(start, end):
             for callback in self._epochs.callbacks:
                 if isinstance(callback, keras.callbacks.LearningRateScheduler):

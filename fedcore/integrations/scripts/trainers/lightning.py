@@ -40,9 +40,8 @@ from fedcore.integrations.scripts.trainers.training import (
     weighted,
     worker_folder,
 )
-from fedcore.protocol.caveats import CaveatKind
 from fedcore.tasks import Evaluated
-from fedcore.tasks.errors import TaskRefusedError
+from fedcore.tasks.errors import ResumeError, TaskRefusedError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -134,12 +133,23 @@ class _LightningTraining(Training):
         # Scale by the number of Lightning's steps that each of the loop's steps has had so far.
         global_steps = round(steps * self._trainer.global_step / self.position.step)
         super().skip_steps(steps)
+        self._add_global_steps(global_steps)
+
+    def _add_global_steps(self, global_steps: int) -> None:
         epoch_loop = self._trainer.fit_loop.epoch_loop
         if self._trainer.lightning_module.automatic_optimization:
             tracker = epoch_loop.automatic_optimization.optim_progress.optimizer.step.total
         else:
             tracker = epoch_loop.manual_optimization.optim_step_progress.total
         _add_to_counts(tracker, global_steps)
+
+    def catch_up(self) -> None:
+        position, fit_loop = self.position, self._trainer.fit_loop
+        self._add_global_steps(position.step * len(self._trainer.optimizers))
+        _add_to_counts(fit_loop.epoch_loop.batch_progress.current, position.batch)
+        # `skip_epochs` adds those that the last round has left out.
+        for tracker in (fit_loop.epoch_progress.current, fit_loop.epoch_progress.total):
+            _add_to_counts(tracker, position.epoch - position.skipped_epochs)
 
     def skip_epochs(self, start: int, end: int) -> None:
         super().skip_epochs(start, end)
@@ -330,12 +340,18 @@ class _LightningEpochs:
             self._training.batches.end()
         elif not self._training.is_over:
             self._end_short_epoch()
-        # Warn if a scheduler follows an epoch's mean, which lacks the batches before a restart.
-        if self._training.batches.is_resumed and self._schedules_by_epoch_mean():
-            self._training.report.caveats.add(CaveatKind.PARTIAL_SUMS)
         fit_loop.on_advance_end()
         fit_loop.on_iteration_done()
         refuse_stop(trainer.should_stop)
+
+    def _check_epoch_means(self) -> None:
+        """Stop a resumed epoch if a scheduler follows a mean that lacks its first batches."""
+        batches = self._training.batches
+        if batches.is_resumed and not batches.lacks_variables and self._schedules_by_epoch_mean():
+            raise ResumeError(
+                "a scheduler monitors a mean over the training epoch, which would lack the batches "
+                "before the restart; let it monitor a validation metric"
+            )
 
     def _schedules_by_epoch_mean(self) -> bool:
         """Return whether a scheduler monitors a value that Lightning adds up over the training."""
@@ -375,6 +391,7 @@ class _LightningEpochs:
             epoch_loop.on_advance_end(fetcher)
             epoch_loop.on_iteration_done()
             refuse_stop(trainer.should_stop)
+            self._check_epoch_means()
             if not self._training.batches.end_batch(self._rows_in_batch):
                 return False
         return True

@@ -168,6 +168,9 @@ class _TransformersTraining(Training):
         self._trainer.state.global_step += steps
         self._trainer._globalstep_last_logged += steps
 
+    def catch_up(self) -> None:
+        self._trainer.state.global_step = self._trainer._globalstep_last_logged = self.position.step
+
     def skip_epochs(self, start: int, end: int) -> None:
         super().skip_epochs(start, end)
         self.skip_steps((end - start) * (self.steps_per_epoch or 0))

@@ -40,7 +40,7 @@ from fedcore.integrations.scripts.worker_side.states import ScriptStates
 from fedcore.protocol.caveats import CaveatKind, CaveatList
 from fedcore.protocol.strategy import CONTROL_PREFIX
 from fedcore.tasks.context import UNTRAINED_PERSONAL_LAYERS
-from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
+from fedcore.tasks.errors import ResumeError, TaskRefusedError, TaskSetupError
 from fedcore.tasks.fitted_buffers import ReplacedBuffers
 from fedcore.tasks.project_lookup import find_script
 from fedcore.tasks.task import Evaluated, Trained, Weights, Work
@@ -56,6 +56,7 @@ _EDITED = (
     "the script or its settings were edited during the run, and it has to start again; resume the "
     "job, with the edit or without, so that all workers have the same"
 )
+_ENDING = {WaitingPlace.ENDING, WaitingPlace.ENDED}
 _WARNED = "warned/"
 """Prefix of the keys in the client state that keep a round's caveats through a restart."""
 
@@ -118,6 +119,7 @@ class ScriptTask:
         self._script: ScriptProcesses | None = self._start_script()
         self._description = self._script.descriptions[0]
         states = [description.snapshot.state for description in self._script.descriptions]
+        self._first_states = states
         self._states.save(states, is_paused=False)
         self._initial_files = self._states.file_names()
         # Keep the file open instead of a memory map, which would stay in memory once read.
@@ -193,6 +195,7 @@ class ScriptTask:
         ``weights`` and the result have the shapes and dtypes of `initial_weights`.
         """
         # 1. Let the script end its previous epoch, and then train.
+        self._rejoin(weights)
         self._run_rest_of_epoch(weights, is_over=False)
         checkpoints = RoundCheckpoints(
             work.checkpoints, self._files, self._job.processes, self._delete_files_except
@@ -203,7 +206,15 @@ class ScriptTask:
         # If the round has closed while the script was loading, a step would cost another start.
         if script.place is WaitingPlace.AT_START and work.superseded():
             return Trained(weights, 1)
-        self._run_round(script, work, saved, checkpoints)
+        try:
+            self._run_round(script, work, saved, checkpoints)
+        except ResumeError as error:
+            if not saved:
+                raise
+            log_event("checkpoint_lost", at="warning", why=error.message)
+            self._script = None
+            script = self._load(weights)
+            self._run_round(script, work, [], checkpoints)
         is_irreversible = _counts_steps(script, work) and not self._is_last_round(work)
         self._irreversible_round = work.round if is_irreversible else None
         is_paused = script.place is WaitingPlace.IN_SYNC
@@ -234,7 +245,7 @@ class ScriptTask:
             )
         if not work.superseded():
             self._observe_round(snapshots, weights, trained)
-        self._states.save(script.states, is_paused=is_paused)
+        self._states.save(script.states, is_paused=is_paused, position=first.position)
         metrics = _mean_metrics(snapshots)
         loss = metrics.pop("loss", None)
         return Trained(reply, first.samples, loss, metrics)
@@ -243,6 +254,14 @@ class ScriptTask:
         """Let the script write the files that the client state of its last round refers to."""
         assert self._script is not None
         self._script.ask(ScriptCommand.SAVE)
+
+    def _rejoin(self, weights: Weights) -> None:
+        """Bring the script to its position in the job, if the worker has lost the client state."""
+        position = self._states.take_rejoin_position()
+        if position is not None:
+            script = self._load(weights, self._first_states)
+            states = script.ask(ScriptCommand.REJOIN, [position] * self._job.processes)
+            self._states.save(states, is_paused=False)
 
     def _delete_files_except(self, names: Collection[str]) -> None:
         """Delete the files that neither these names nor the client state refer to."""
@@ -379,6 +398,35 @@ class ScriptTask:
             )
 
     def _run_rest_of_epoch(self, weights: Weights, *, is_over: bool) -> None:
+        """Run the code that follows the `fedcore.sync` at which the last round has ended."""
+        self._end_paused_epoch(weights, is_over=is_over)
+        is_ending = self._script is not None and self._script.place in _ENDING
+        if self._states.is_mid_epoch() and not is_ending:
+            self._return_to_pause(weights)
+            self._end_paused_epoch(weights, is_over=is_over)
+
+    def _return_to_pause(self, weights: Weights) -> None:
+        """Bring a new process to the `fedcore.sync` in which an earlier one was waiting.
+
+        Only the body of its loop leads there. So it trains its first epoch again, for nothing.
+        """
+        log_event("epoch_repeated", why="the script has to reach fedcore.sync again")
+        if self._script is not None and self._script.place is not WaitingPlace.AT_START:
+            self._stop_script(self._script)
+        script = self._load(weights, self._first_states)
+        for number in range(1, math.ceil(self._job.length or 1) + 1):
+            work = Work(epochs=1, seed=0, round=number)
+            no_checkpoints = RoundCheckpoints(work.checkpoints, self._files, 1, lambda _names: None)
+            self._run_round(script, work, [], no_checkpoints)
+            if self.is_paused:
+                script.states = self._states.saved()
+                return
+        raise TaskRefusedError(
+            "the script no longer reaches the fedcore.sync in which it was waiting; undo the edit, "
+            "or start a new run"
+        )
+
+    def _end_paused_epoch(self, weights: Weights, *, is_over: bool) -> None:
         """Let a script that has paused in `fedcore.sync` end its epoch with the global model.
 
         It has to do so even if its update did not count. The next `_load` then undoes the epoch.
@@ -422,8 +470,8 @@ class ScriptTask:
         """
         if self._context.evaluate_only:
             return
-        self.caveats.forget_last_round()
         try:
+            self._rejoin(weights)
             end = self._run_to_end(weights)
         finally:
             self._script = None  # it starts again if the job is extended
@@ -446,9 +494,12 @@ class ScriptTask:
         self._script.wait()
         return self._script.end
 
-    def _load(self, weights: Weights) -> ScriptProcesses:
-        """Give the script the global model and its client state, and start it if necessary."""
-        states = self._states.latest()
+    def _load(self, weights: Weights, states: Sequence[bytes] = ()) -> ScriptProcesses:
+        """Give the script the global model and these states, or else the latest ones.
+
+        It is started if necessary.
+        """
+        states = states or self._states.latest()
         if len(states) != self._job.processes:
             raise TaskSetupError(
                 f"the script has {count(self._job.processes, 'process', 'processes')}, but had "
@@ -456,13 +507,13 @@ class ScriptTask:
             )
         if self._script is None:
             self._script = self._start_script()
-        # Warn if the states are from a pause in `fedcore.sync`, but the script no longer waits
-        # there. Only the process that has paused can run the rest of its epoch.
-        can_resume = self._script.place is WaitingPlace.IN_SYNC and self._script.states == states
-        self.caveats.forget_last_round()
-        if self._states.is_mid_epoch() and not can_resume:
-            self.caveats.add(CaveatKind.EPOCH_CUT_SHORT)
-        self._send_model(self._script, weights, states)
+        try:
+            self._send_model(self._script, weights, states)
+        except ResumeError as error:
+            # A new process has its first values and iterators, and may do what this one cannot.
+            log_event("script_restarted", why=error.message)
+            self._script = self._start_script()
+            self._send_model(self._script, weights, states)
         return self._script
 
     def _send_model(

@@ -66,7 +66,9 @@ class Holder:
 class Entries(Holder):
     """A dict, or the attributes of an object. ``read`` returns a copy of the entries."""
 
-    def __init__(self, read: Callable[[], dict[Any, Any]], write: Callable[[Any, Any], None]) -> None:
+    def __init__(
+        self, read: Callable[[], dict[Any, Any]], write: Callable[[Any, Any], None]
+    ) -> None:
         super().__init__(read())
         self._read = read
         self._write = write
@@ -196,7 +198,9 @@ class Count(Holder):
         if not isinstance(self._iterator, itertools.count):
             return -operator.length_hint(self._iterator)
         # Only its text shows it, as in count(7) or count(3.5, 0.5).
-        value, _, step = repr(self._iterator).removeprefix("count(").removesuffix(")").partition(",")
+        value, _, step = (
+            repr(self._iterator).removeprefix("count(").removesuffix(")").partition(",")
+        )
         return float(value) / float(step or 1)
 
     def _count_taken(self) -> int:

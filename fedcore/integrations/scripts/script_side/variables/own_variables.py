@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore._util.text import first_names
 from fedcore.integrations.scripts.script_side.loaders import is_loader, is_torch
-from fedcore.integrations.scripts.script_side.trees import named_leaves
 from fedcore.integrations.scripts.script_side.model import TreeModel
+from fedcore.integrations.scripts.script_side.trees import named_leaves
 from fedcore.integrations.scripts.script_side.variables.bytecode import live_names
 from fedcore.integrations.scripts.script_side.variables.enumeration import Enumeration
 from fedcore.integrations.scripts.script_side.variables.holders import Holder, Mark
@@ -98,7 +98,13 @@ class OwnVariables:
     """
 
     def __init__(
-        self, code: ScriptCode, checksum: str, model: ScriptModel, passed: Sequence[Any], *, is_on: bool
+        self,
+        code: ScriptCode,
+        checksum: str,
+        model: ScriptModel,
+        passed: Sequence[Any],
+        *,
+        is_on: bool,
     ) -> None:
         self.is_on = is_on
         self._code = code
@@ -299,7 +305,9 @@ class OwnVariables:
         A script that shuffles its data would otherwise get the old data back. The slots of the
         same length count too, since labels must stay in the order of their inputs.
         """
-        lengths = {rows[0] for slot, rows in snapshot.rows.items() if self._describe_rows(slot) != rows}
+        lengths = {
+            rows[0] for slot, rows in snapshot.rows.items() if self._describe_rows(slot) != rows
+        }
         return [slot for slot, rows in snapshot.rows.items() if rows[0] in lengths]
 
     # -- the variables of modules and frames -------------------------------------------------------
@@ -314,7 +322,9 @@ class OwnVariables:
     def _list_scopes(self) -> dict[str, Holder]:
         """Return the live variables of the script's modules and of its running functions."""
         code = self._code
-        live = {name: code.shared_globals[name] | code.stored_attributes for name in code.namespaces}
+        live = {
+            name: code.shared_globals[name] | code.stored_attributes for name in code.namespaces
+        }
         scopes: dict[str, Holder] = {}
         for frame in reversed(code.list_frames()):
             module, function = frame.f_globals["__name__"], frame.f_code
@@ -366,7 +376,9 @@ def _list_kept(model: ScriptModel, passed: Sequence[Any]) -> dict[Slot, Any]:
     kept = _list_tree(model.value) if isinstance(model, TreeModel) else []
     for value in (model.value, *passed):
         kept += _list_stateful_parts(value, set())
-    return {Slot("", f"{type(value).__name__} {number}"): value for number, value in enumerate(kept)}
+    return {
+        Slot("", f"{type(value).__name__} {number}"): value for number, value in enumerate(kept)
+    }
 
 
 def _list_stateful_parts(value: Any, seen: set[int]) -> Iterator[Any]:

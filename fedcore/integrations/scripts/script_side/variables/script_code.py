@@ -84,7 +84,9 @@ class ScriptCode:
     def _is_own_file(self, file: str) -> bool:
         if file not in self._is_own:
             path = os.path.normpath(os.path.join(self._project, file))  # noqa: PTH118 - for thousands of modules
-            is_installed = "-packages" in path or path.startswith((_FEDCORE, sys.base_prefix + "/lib"))
+            is_installed = "-packages" in path or path.startswith(
+                (_FEDCORE, sys.base_prefix + "/lib")
+            )
             is_source = path.startswith(self._project) and path.endswith(".py")
             self._is_own[file] = is_source and not is_installed
         return self._is_own[file]
@@ -138,12 +140,14 @@ class ScriptCode:
                 self.stored_attributes.add(step.argval)
         for read, attributes, assigned in lines.values():
             self._statements.append((read | attributes, assigned))
-            if attributes & _OPENS_DESCRIPTOR and "os" in read or "fileno" in attributes:
+            if (attributes & _OPENS_DESCRIPTOR and "os" in read) or "fileno" in attributes:
                 self._descriptor_names |= assigned
 
         # In `group["lr"] *= factor`, a COPY follows the key.
         self.sets_rate |= any(
-            key.opname == "LOAD_CONST" and key.argval == "lr" and use.opname in {"STORE_SUBSCR", "COPY"}
+            key.opname == "LOAD_CONST"
+            and key.argval == "lr"
+            and use.opname in {"STORE_SUBSCR", "COPY"}
             for key, use in pairwise(instructions)
         )
 

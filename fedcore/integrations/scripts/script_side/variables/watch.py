@@ -290,7 +290,12 @@ class _ReferringPickler(pickle.Pickler):
             self.arrays.append(copy_array(array))
             return "array", len(self.arrays) - 1
         self.arrays.append(array.detach().to("cpu", copy=True))  # an accelerator's memory is scarce
-        return "array", len(self.arrays) - 1, str(array.device), array.is_leaf and array.requires_grad
+        return (
+            "array",
+            len(self.arrays) - 1,
+            str(array.device),
+            array.is_leaf and array.requires_grad,
+        )
 
 
 class _ReferringUnpickler(pickle.Unpickler):

@@ -1,0 +1,66 @@
+"""Workers that read the same file hold out the same rows, and then train with their own numbers."""
+
+import pytest
+
+from fedcore.engine import state
+from tests.reference.jobs import Faults, Scenario
+from tests.reference.scripts.threads import run_script
+
+pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
+
+SCRIPT = """
+import random, numpy as np, torch, fedcore
+
+def draw():
+    return {{"python": random.random(), "numpy": np.random.random(), "torch": torch.rand(()).item()}}
+
+{setup}
+before = draw()
+model = {{"w": np.zeros(1)}}
+for epoch in fedcore.epochs(2, model, samples=10):
+    model["w"] += 1
+    within = draw()
+"""
+
+
+def count_different(folder, setup="", faults=None, **options):
+    """Return how many different numbers three workers draw, before the loop and within it."""
+    spec = {"rounds": 2, "workers.replicas": 3, "workload.epochs": 1, **options}
+    scenario = Scenario(0, spec | {"task.script.path": "train.py"}, faults or Faults())
+    scripts = run_script(SCRIPT.format(setup=setup), scenario, folder).finished.values()
+    return [
+        [len({script[place][name] for script in scripts}) for name in ("python", "numpy", "torch")]
+        for place in ("before", "within")
+    ]
+
+
+def test_workers_share_their_seed_until_the_loop_begins(tmp_path):
+    assert count_different(tmp_path) == [[1, 1, 1], [3, 3, 3]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("setup", "within"),
+    [
+        ("random.seed(1)", [1, 3, 3]),
+        ("np.random.seed(1)", [3, 1, 3]),
+        ("torch.manual_seed(1)", [3, 3, 1]),
+    ],
+)
+def test_a_generator_that_the_script_has_seeded_is_left_alone(tmp_path, setup, within):
+    assert count_different(tmp_path, setup)[1] == within
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first_rounds", [0, 1], ids=["at once", "continued"])
+def test_a_run_of_an_earlier_format_keeps_a_seed_for_each_worker(
+    tmp_path, monkeypatch, first_rounds
+):
+    formats = iter([None])
+
+    def start(shared, *arguments, original=state.SharedState.__init__):
+        original(shared, *arguments)
+        shared.run_format = next(formats, shared.run_format)
+
+    monkeypatch.setattr(state.SharedState, "__init__", start)
+    assert count_different(tmp_path, faults=Faults(first_rounds=first_rounds))[0] == [3, 3, 3]
