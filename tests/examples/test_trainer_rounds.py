@@ -44,11 +44,11 @@ def test_an_edited_rate_applies_after_a_restart(tmp_path, monkeypatch, way, deca
     assert_edited_rate_applies(tmp_path, way, decays=decays)
 
 
-_ELSEWHERE = "import numpy as np\nelsewhere = np.random.default_rng(0)\n"
+_ELSEWHERE = "import numpy as np\nelsewhere = map(np.random.default_rng, range(999))\n"
 _OWN_ORDER = """
 class Unseen(OwnSampler):
     def __iter__(self):
-        return iter(elsewhere.permutation(len(self)).tolist())
+        return iter(next(elsewhere).permutation(len(self)).tolist())
 
 sampler = Unseen(len(x))
 """
@@ -64,7 +64,7 @@ class Unseen(keras.utils.PyDataset):
         return x[chosen], y[chosen]
 
     def on_epoch_end(self):
-        self.order = elsewhere.permutation(len(x))
+        self.order = next(elsewhere).permutation(len(x))
 
 model.fit(Unseen(), epochs=length, shuffle=False, verbose=0)
 """

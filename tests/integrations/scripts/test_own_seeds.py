@@ -12,7 +12,7 @@ SCRIPT = """
 import random, numpy as np, torch, fedcore
 
 def draw():
-    return {{"python": random.random(), "numpy": np.random.random(), "torch": torch.rand(()).item()}}
+    return dict(python=random.random(), numpy=np.random.random(), torch=torch.rand(()).item())
 
 {setup}
 before = draw()

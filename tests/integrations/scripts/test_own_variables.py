@@ -82,20 +82,20 @@ _IDIOMS = {
         "seen[len(batch)] += 1; step(batch + seen[2])",
     ),
     "forgotten scaler": (
-        "scaler = torch.amp.GradScaler('cpu', 1.0, growth_interval=4); scaler.scale(torch.ones(()))",
+        "scaler = torch.amp.GradScaler('cpu', 1.0); scaler.scale(torch.ones(()))",
         "pass",
         "scaler.update(scaler.get_scale() + 1); step(batch + scaler.get_scale())",
     ),
     "data shuffled in place": (
-        "table, labels = torch.arange(14.0), list(range(14))",
+        "random.seed(0); table, labels = torch.arange(14.0), list(range(14))",
         "random.shuffle(labels); table = table[torch.randperm(14)]",
         "step(table[batch.long()] + labels[0])",
     ),
     "list of rates": ("rates = iter(range(99))", "pass", "step(batch + next(rates))"),
     "module of the project": ("import helper", "pass", "step(batch + helper.tick())"),
     "open file and clock": (
-        "import time",
-        "file = open('log', 'a'); began = time.monotonic()",
+        "import io, time",
+        "file = io.TextIOWrapper(io.BytesIO()); began = time.monotonic()",
         "print(time.monotonic() - began, file=file, flush=True); step(batch)",
     ),
 }

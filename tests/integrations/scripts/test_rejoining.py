@@ -49,7 +49,7 @@ _REJOINS = {
     "after a warm-up": (_DECAY, "pass", "epoch and scheduler.step()", {}),
     "after sync": (_DECAY, "pass", "fedcore.sync(model); scheduler.step()", {}),
     "within an epoch": (_DECAY, "pass", "scheduler.step()", _BY_STEPS),
-    "constant rate": ("", "pass", "pass", {"transport.compression": "int8"}),
+    "constant rate": ("", "pass", "pass", {"transport.compression": True}),
 }
 _STOPS = {
     "rate by hand": ("", "pass", "if epoch == 8: optimizer.param_groups[0]['lr'] /= 2"),

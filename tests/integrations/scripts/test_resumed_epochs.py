@@ -131,7 +131,7 @@ for epoch in fedcore.epochs(100, model, optimizer, samples=7):
     "setup",
     [
         "Rows.__getitem__ = lambda _, row: row + torch.rand(())",
-        "loader = DataLoader(Stream(), 2, collate_fn=lambda rows: torch.stack(rows) + torch.rand(2))",
+        "loader = DataLoader(Stream(), 2, collate_fn=lambda x: torch.stack(x) + torch.rand(2))",
     ],
     ids=["dataset", "stream"],
 )
@@ -159,8 +159,7 @@ def _resume_and_log(folder, restart_before, samples="samples=14", before="", wit
         for _ in range(restart_before - 1):
             worker.train()
         worker.restart()
-        trained = worker.train()
-    return trained
+        return worker.train()
 
 
 def test_a_sum_over_a_resumed_epoch_has_all_its_batches(tmp_path):

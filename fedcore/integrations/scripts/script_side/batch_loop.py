@@ -161,7 +161,7 @@ class BatchLoop:
             batches.is_used_up()
         # The script has just run the code at the top of its epoch once more, and the loader has
         # drawn random numbers. Loading the saved state again undoes both.
-        handover.load_again()
+        handover.load_again(is_at_batches=True)
         self._epoch.is_resumed = True
         if handover.has_variables:
             self.after_restore()

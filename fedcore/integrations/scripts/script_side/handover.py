@@ -117,23 +117,33 @@ class Handover:
         # A script that has taken steps with Opacus writes no checkpoints.
         self._kept = _Loaded(state, [], self._files.map_state(model_file))
 
-    def load_again(self) -> None:
-        """Load what was kept, and so undo whatever the script has changed since."""
+    def load_again(self, *, is_at_batches: bool = False) -> None:
+        """Load what was kept, and so undo whatever the script has changed since.
+
+        Until it is at its batches, its variables are those of the epoch's start.
+        """
         assert self._kept is not None
         self._current = None
-        self._restore(*self._kept)
+        self._restore(*self._kept, is_at_batches=is_at_batches)
 
     def forget_loaded(self) -> None:
         """Free the model that was kept."""
         self._kept = None
 
-    def _restore(self, state: bytes, noisy_steps: History, weights: Weights | None) -> None:
+    def _restore(
+        self,
+        state: bytes,
+        noisy_steps: History,
+        weights: Weights | None,
+        *,
+        is_at_batches: bool = False,
+    ) -> None:
         """Load a client state, and these weights or else those in the worker's file."""
         variables = self.state.load(state)  # first, because an object's state may include the model
         if state != self._current:
             self.has_variables = variables is not None
             if self.has_variables:
-                self.variables.restore(variables)
+                self.variables.restore(variables, is_at_batches=is_at_batches)
         self._current = state
         self.opacus.restore(noisy_steps)
         release_freed_memory()

@@ -540,6 +540,7 @@ class Loop:
                     self.is_over = argument
                     self.stage = LoopStage.REST_OF_EPOCH
                 case ScriptCommand.FINISH:
+                    self.handover.variables.restore_within_epoch()
                     self.is_over = True
                     self.stage = LoopStage.FINISHED
         if self.is_over:

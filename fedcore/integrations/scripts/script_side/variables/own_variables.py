@@ -113,6 +113,7 @@ class OwnVariables:
         self._start = self._read_variables()
         self._watch = ObjectWatch(code, _list_kept(model, passed), self._start)
         self._at_epoch_start: Snapshot | None = None
+        self._within_epoch: SavedVariables | None = None
         self._live_at_epoch_start: set[Slot] = set()
         self._at_batches: dict[Slot, Any] = {}
         self._enumeration: Enumeration | None = None
@@ -123,15 +124,13 @@ class OwnVariables:
     # -- the places of the loop --------------------------------------------------------------------
 
     def begin_epoch(self, *, is_resumed: bool, is_known: bool) -> None:
-        """Note the variables with which an epoch begins, or go back to them.
+        """Note the variables with which an epoch begins, unless `restore` has given it them.
 
         ``is_known`` is false for a resumed epoch of a run that has not stored them.
         """
         self._has_trained = True
         self._live_at_epoch_start = set(self._read_variables())
-        if is_resumed and self._at_epoch_start is not None:
-            self._restore(self._at_epoch_start, skipped=())
-        else:
+        if not is_resumed or self._at_epoch_start is None:
             self._at_epoch_start = self._take()
         if is_resumed and is_known:
             self._enumeration = Enumeration(self._code.namespaces.values())
@@ -149,9 +148,20 @@ class OwnVariables:
         at_start = self._at_epoch_start if is_within_epoch else None
         return SavedVariables(self._take(is_within_epoch=is_within_epoch), at_start, self._checksum)
 
-    def restore(self, saved: SavedVariables) -> None:
-        """Go back to a result of `save`, or raise `ResumeError`."""
+    def restore(self, saved: SavedVariables, *, is_at_batches: bool) -> None:
+        """Go back to a result of `save`, or to the start of its epoch. Raises `ResumeError`."""
         self._at_epoch_start = saved.at_epoch_start
+        self._within_epoch = saved
+        if is_at_batches or saved.at_epoch_start is None:
+            self.restore_within_epoch()
+        else:
+            self._restore(saved.at_epoch_start, skipped=())
+
+    def restore_within_epoch(self) -> None:
+        """Complete a `restore` that has gone only to the start of an epoch."""
+        saved, self._within_epoch = self._within_epoch, None
+        if saved is None:
+            return
         # After an edit, such as of a rate in the arguments, the top of the epoch knows better.
         is_edited = saved.code != self._checksum
         self._restore(saved.now, skipped=saved.now.settings if is_edited else ())
