@@ -99,6 +99,8 @@ DIVERGED = {
     "only a test set": {"test_loss": (1, 11)},
     "recall says nothing": {"loss": (0.7, 30), "recall": (0.2, 1)},
     "one site has other units": {"loss": (1, 1e6), "train": (1e7, 1e6)},
+    "the training loss stays high": {"loss": (5.7, 350), "train": (840, 630)},
+    "an explosion": {"loss": (2.3, 16), "accuracy": (0.09, 0.09), "train": (1e13, 31)},
     "only the training loss": {"train": (2, 300)},
     "a score and the training loss": {"accuracy": (0.1, 0.1), "train": (2, 300)},
 }
@@ -109,6 +111,8 @@ SOUND = {
     "one record has an infinite loss": {"loss": (0.7, NAN), "accuracy": (0.5, 0.9)},
     "random labels are memorized": {"loss": (0.7, 5), "accuracy": (0.5, 0.5)},
     "overfitting without a score": {"loss": (0.7, 12), "train": (0.6, 0.001)},
+    "an explosion has healed": {"loss": (2.3, 0.4), "train": (1e13, 3)},
+    "a training loss that is a sum": {"loss": (0.7, 5), "train": (400, 20)},
     "a converged start": {"loss": (1e-9, 1e-4)},
     "a log-density": {"loss": (-1, 50)},
     "a loss that never was finite": {"loss": (NAN, NAN)},
@@ -126,6 +130,7 @@ def test_what_counts_as_diverged(case):
         last=measure(5, {name: pair[1] for name, pair in pairs.items()}),
         first_train_loss=first_train_loss,
         last_train_loss=last_train_loss,
+        highest_train_loss=max(first_train_loss or 0, last_train_loss or 0),
     )
     assert (find_divergence(history, {}) is not None) == (case in DIVERGED)
 

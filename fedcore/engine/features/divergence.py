@@ -32,6 +32,10 @@ if TYPE_CHECKING:
 _FACTOR = 10
 _WIDE_FACTOR = 100
 """For weaker evidence: a loss on other samples, a training loss, or one that may be overfitting."""
+_EXPLOSION_FACTOR = 1000
+"""A training loss so far above the initial model's loss is not just in another unit."""
+_FACTOR_AFTER_EXPLOSION = 2
+"""The loss sinks again as a network's units die, but the model stays useless."""
 _SMALL_LOSS = 1.0
 """A loss below this grows manyfold by chance, so it counts as this unless the score has fallen."""
 _CHANCE = 0.6
@@ -50,6 +54,9 @@ class Measurement(BaseModel):
     """The metrics that were NaN or infinite at every worker."""
 
 
+_NOTHING = Measurement(version=0, samples=0, metrics={})
+
+
 class LossHistory(BaseModel):
     """The first and the latest signs of a model's quality. It is saved with each global model."""
 
@@ -57,6 +64,7 @@ class LossHistory(BaseModel):
     last: Measurement | None = None
     first_train_loss: float | None = None
     last_train_loss: float | None = None
+    highest_train_loss: float = 0.0
 
 
 class LossGrowth(NamedTuple):
@@ -100,6 +108,7 @@ class Divergence(Feature):
         if loss is None:
             return
         self._history.last_train_loss = loss
+        self._history.highest_train_loss = max(self._history.highest_train_loss, loss)
         if self._history.first_train_loss is None:
             self._history.first_train_loss = loss
 
@@ -135,47 +144,47 @@ def find_divergence(history: LossHistory, main_metric: Mapping[str, str]) -> Los
 
     ``main_metric`` has the job's ``evaluation.metric`` with its mode, or is empty.
     """
-    training = None
-    if history.first_train_loss is not None and history.last_train_loss is not None:
-        name = TRAIN_PREFIX + "loss"
-        training = LossGrowth(name, history.first_train_loss, history.last_train_loss)
-
-    # 1. Find the evaluated loss. Without one, only the training loss is left.
-    first = history.first
-    last = history.last
-    if first is None or last is None or first.version == last.version:
-        return _if_exceeding(training, _WIDE_FACTOR, _SMALL_LOSS)
+    # 1. Find the loss and the score that both evaluations have.
+    first = history.first or _NOTHING
+    last = history.last or _NOTHING
     modes = {**main_metric, **MODES, **main_metric}  # the main metric comes first
     compared = [name for name in modes if name in first.metrics and _has_result(last, name)]
+    if first.version == last.version:
+        compared = []
     loss = next((name for name in compared if _is_loss(name)), None)
-    if loss is None:
-        growth = training
-        factor = _WIDE_FACTOR
-    else:
-        growth = LossGrowth(loss, first.metrics[loss], last.metrics.get(loss, math.inf))
-        factor = _FACTOR if first.samples == last.samples else _WIDE_FACTOR
-
-    # 2. Without a score, a training loss that has fallen is the only sign of overfitting.
     scores = (name for name in compared if modes[name] == "max" and _shows_quality(name))
     score = next(scores, None)
-    if score is None:
-        may_overfit = training is not None and training.last < training.first
-        return _if_exceeding(growth, _WIDE_FACTOR if may_overfit else factor, _SMALL_LOSS)
 
-    # 3. With one, the score must have collapsed, or have stayed at the level of guessing.
-    before = first.metrics[score]
-    after = last.metrics.get(score)
-    if after is None or has_fallen_far(before, after):
-        return _if_exceeding(growth, factor)
-    if _has_learned_nothing(before, after):
-        return _if_exceeding(growth, factor, _SMALL_LOSS)
-    return None
+    # 2. A score must have collapsed, or have stayed at the level of guessing.
+    floor = _SMALL_LOSS
+    if score is not None:
+        before = first.metrics[score]
+        after = last.metrics.get(score)
+        if after is None or has_fallen_far(before, after):
+            floor = 0.0
+        elif not _has_learned_nothing(before, after):
+            return None
 
+    # 3. Without an evaluated loss, only the training loss is left.
+    if loss is None:
+        if history.first_train_loss is None or history.last_train_loss is None:
+            return None
+        growth = LossGrowth(
+            TRAIN_PREFIX + "loss", history.first_train_loss, history.last_train_loss
+        )
+        return growth if growth.exceeds(_WIDE_FACTOR, floor) else None
 
-def _if_exceeding(
-    growth: LossGrowth | None, factor: float, floor: float = 0.0
-) -> LossGrowth | None:
-    return growth if growth is not None and growth.exceeds(factor, floor) else None
+    # 4. Ask for more growth where something else could explain it, and for less after an explosion.
+    growth = LossGrowth(loss, first.metrics[loss], last.metrics.get(loss, math.inf))
+    fits_its_data = history.last_train_loss is not None and history.last_train_loss < growth.first
+    may_overfit = score is None and fits_its_data
+    has_exploded = history.highest_train_loss > _EXPLOSION_FACTOR * max(growth.first, _SMALL_LOSS)
+    factor = _FACTOR
+    if may_overfit or first.samples != last.samples:
+        factor = _WIDE_FACTOR
+    elif has_exploded:
+        factor = _FACTOR_AFTER_EXPLOSION
+    return growth if growth.exceeds(factor, floor) else None
 
 
 def _has_result(measurement: Measurement, name: str) -> bool:
