@@ -37,7 +37,7 @@ def batches(loader: Iterable[_Batch]) -> ScriptBatches[_Batch]:
     -------
     iterable
         It has the length of ``loader``. Its method ``enumerate(start=0)`` yields each batch with
-        its index in the epoch. The built-in ``enumerate`` would count from 0 again after a restart.
+        its index in the epoch.
 
     Raises
     ------
