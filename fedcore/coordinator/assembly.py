@@ -14,12 +14,14 @@ from fedcore.engine.features.algorithm_terms import AlgorithmTerms, algorithm_fi
 from fedcore.engine.features.balancing import Balancing, BalancingAdvice
 from fedcore.engine.features.client_states import ClientStates
 from fedcore.engine.features.divergence import Divergence
+from fedcore.engine.features.idle_script import IdleScript
 from fedcore.engine.features.model_meaning import ModelMeaning
 from fedcore.engine.features.model_selection import ModelSelection, SelectionState
 from fedcore.engine.features.progress_events import ProgressEvents
 from fedcore.engine.features.rejoin_positions import RejoinPositions
 from fedcore.engine.features.sample_limits import SampleLimits
 from fedcore.engine.features.sample_ratio import SampleRatio, weights_by_samples
+from fedcore.engine.features.sites_without_positives import SitesWithoutPositives
 from fedcore.engine.features.strategy import StrategyRounds
 from fedcore.engine.features.worker_caveats import WorkerCaveats
 from fedcore.engine.state import SharedState
@@ -130,9 +132,11 @@ def build_engine(
 def _select_features(state: SharedState, protocol: RoundProtocol, scheme: Scheme) -> list[Feature]:
     """Return the features of a job, in the order in which the engine calls their hooks."""
     spec = state.spec
-    features: list[Feature] = [ProgressEvents(state)]
+    features: list[Feature] = [ProgressEvents(state), SitesWithoutPositives(state)]
     if not spec.only_evaluates:
         features += [Divergence(state), ModelSelection(state)]
+    if spec.task.script is not None:
+        features.append(IdleScript(state))
     if algorithm_fields(spec):
         features.append(AlgorithmTerms(state))
     if spec.strategy is not None:

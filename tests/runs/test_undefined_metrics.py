@@ -77,6 +77,22 @@ def test_the_warning_names_the_metric_and_the_workers(tmp_path, name, values, wo
     [sentence] = [text for text in describe_caveats(summary) if "probably undefined" in text]
     assert sentence.startswith(f"{name} stayed at 0 or -1 at {', '.join(workers)}")
     assert "fedcore.metrics" in sentence
+    assert ("is left out of the mean" in sentence) == (name != "quality")
+
+
+@pytest.mark.parametrize(
+    ("values", "mean", "best_round"),
+    [
+        pytest.param([[0, 0.8, 0.6], 0], 0.6, 1, id="no positives"),
+        pytest.param([[0.1, 0.8, 0.8], [0, 0, 0.2]], 0.5, 2, id="a slow start"),
+        pytest.param([[0.1, 0.8, 0.9], [0.1, 0.2, 0]], 0.45, 1, id="a collapse"),
+        pytest.param([0, 0], 0, 0, id="nobody has learned"),
+    ],
+)
+@pytest.mark.parametrize("crashes", [set(), {8}])
+def test_a_zero_counts_once_its_worker_has_had_a_value(tmp_path, values, mean, best_round, crashes):
+    summary = run(tmp_path, "dice", values, crashes=crashes)
+    assert (summary.metrics["dice"], summary.best.round) == (pytest.approx(mean), best_round)
 
 
 def test_a_metric_whose_classes_differ_has_no_value(tmp_path):
@@ -127,3 +143,4 @@ def test_evaluators_are_compared_with_each_other(tmp_path):
     options = {"workers.evaluators": 2}
     summary = run(tmp_path, "dice", [0.9, 0.8, 0.7, 0], options)
     assert summary.metrics_undefined == {"test_dice": ["worker-3"]}
+    assert summary.metrics["test_dice"] == pytest.approx(0.7)

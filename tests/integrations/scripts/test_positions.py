@@ -110,6 +110,12 @@ def test_a_round_without_a_step_is_reported_even_after_a_restart(tmp_path):
     assert workers_by_kind(outcome.record.summary) == {CaveatKind.IDLE_ROUND: ["worker-0"]}
 
 
+def test_a_job_in_which_no_round_has_a_step_fails(tmp_path):
+    summary = run(tmp_path, start="steps = 0").record.summary
+    assert summary["reason"] == "TaskFailed"
+    assert summary["message"].startswith("no round has changed the model")
+
+
 def test_steps_at_a_rate_of_zero_are_not_reported(tmp_path):
     outcome = run(tmp_path, start="optimizer.param_groups[0]['lr'] = epoch / 10")
     assert outcome.record.summary["phase"] == "Succeeded"
