@@ -192,6 +192,7 @@ class TaskRunner:
             profile.fingerprint,
             private=welcome.privacy is not None,
             agreed=_release_agreed_values(profile, welcome, options),
+            settings=profile.settings if options.code and profile.settings else None,
             samples_unknown=profile.samples_unknown,
             eval_samples_unknown=profile.eval_samples_unknown,
             batch_size=profile.batch_size,

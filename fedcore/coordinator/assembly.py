@@ -19,6 +19,7 @@ from fedcore.engine.features.model_meaning import ModelMeaning
 from fedcore.engine.features.model_selection import ModelSelection, SelectionState
 from fedcore.engine.features.progress_events import ProgressEvents
 from fedcore.engine.features.rejoin_positions import RejoinPositions
+from fedcore.engine.features.same_settings import SameSettings
 from fedcore.engine.features.sample_limits import SampleLimits
 from fedcore.engine.features.sample_ratio import SampleRatio, weights_by_samples
 from fedcore.engine.features.sites_without_positives import SitesWithoutPositives
@@ -111,6 +112,7 @@ def build_engine(
     protocol = scheme.create_protocol(state, held, rollbacks)
     features = _select_features(state, protocol, scheme)
     features.append(WorkerCaveats(state))
+    features.append(SameSettings(state))
     features.append(SumsAcrossSites(state, start_totals))
     features.append(ModelMeaning(state, start_values or AgreedValues()))
     if spec.task.script is not None and scheme.traits.shows_single_workers:

@@ -30,6 +30,7 @@ from fedcore.protocol.privacy_delta import DEFAULT_DELTA as DEFAULT_DELTA  # noq
 from fedcore.protocol.privacy_delta import MAX_DELTA as MAX_DELTA  # noqa: PLC0414 - exported
 from fedcore.protocol.privacy_delta import MIN_DELTA as MIN_DELTA  # noqa: PLC0414 - exported
 from fedcore.protocol.reasons import Rejection  # noqa: TC001 - pydantic reads the annotations
+from fedcore.protocol.settings_files import SettingsDigests  # noqa: TC001 - pydantic reads it
 from fedcore.protocol.wire import Message, accept_empty_array
 from fedcore.protocol.work_terms import MAX_STEPS, WorkTerms
 
@@ -210,6 +211,8 @@ class Hello(Message):
     (`fedcore.protocol.cohort.SUM_FORMAT`)."""
     code: str | None = Field(None, max_length=128)
     """A digest of the project's code, if the worker has a copy of the coordinator's project."""
+    settings: SettingsDigests | None = None
+    """The settings files that its script has read from that copy. They must be the same for all."""
     totals: str | None = None
     """The sums across sites that it has got so far (`fedcore.protocol.sums.dump_totals`), for a
     coordinator that was restarted before it could store them."""

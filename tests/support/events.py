@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 from typing import get_args
 
 from fedcore.protocol import events
+from fedcore.protocol.agreed_values import AgreedValues
 from fedcore.protocol.caveats import CaveatKind
 from fedcore.protocol.lineage import Lineage
 from fedcore.protocol.reasons import Outcome, Phase, Result
@@ -28,6 +29,7 @@ _DEFAULTS = {
     Result: "accepted",
     Phase: "Succeeded",
     CaveatKind: "saved_local",
+    AgreedValues: AgreedValues(hashes={"classes": 16 * "0"}),
     Lineage: Lineage.empty(complete=True),
 }
 

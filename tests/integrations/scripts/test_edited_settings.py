@@ -137,6 +137,23 @@ def test_a_restart_without_an_edit_changes_no_setting(tmp_path, kind):
     assert not stale.task.caveats.kinds
 
 
+@pytest.mark.parametrize(("is_written", "rate"), [(False, 0.25), (True, 0.5)])
+def test_a_settings_file_counts_as_code_unless_the_script_writes_it(tmp_path, is_written, rate):
+    config = tmp_path / "config.json"
+    config.write_text("0.5")
+    (tmp_path / "settings").write_text("optimizer = SGD(parameters, eval(config.read_text()))")
+    script = 'import pathlib; config = pathlib.Path("config.json")'
+    script += _SCRIPT.format(observed=_RATE) + is_written * '    config.write_text("0.25")\n'
+    with script_threads(script, tmp_path):
+        worker = Worker(tmp_path)
+        worker.train(steps=None)
+        config.write_text("0.25")
+        worker.restart()
+        worker.train(steps=None)
+    assert worker.accepted == [0.5, rate]
+    assert list(worker.task.fedcore_settings()) == ([] if is_written else ["config.json"])
+
+
 def test_a_setting_from_another_file_applies_with_the_next_edit(tmp_path):
     setups = map((_SGD + "[]").format, (0.5, 0.25))
     assert _run(tmp_path, *setups, _RATE, is_edit=[False, True]).accepted[2:] == [0.5, 0.25]

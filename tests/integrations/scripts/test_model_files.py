@@ -3,6 +3,7 @@
 import pytest
 from safetensors import safe_open
 
+from support.caveats import workers_by_kind
 from tests.integrations.scripts.test_observations import run_text
 
 pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
@@ -36,3 +37,17 @@ def test_the_model_has_plain_names_and_the_agreed_values(tmp_path):
     assert header["fedcore.agreed.classes"] == '["cat", "dog"]'
     assert header["fedcore.agreed.size"] == "9"
     assert "secret" not in str(header)
+
+
+@pytest.mark.parametrize(
+    "save",
+    [
+        "torch.save(model.state_dict(), path)",
+        "safetensors.torch.save_file(model.state_dict(), path)",
+        "path.write_bytes(safetensors.torch.save(model.state_dict()))",
+    ],
+)
+def test_a_local_model_outside_the_project_is_noticed(tmp_path, save):
+    before = f"path = pathlib.Path({str(tmp_path)!r}, 'best.model')"
+    outcome = run(tmp_path / "project", before, save)
+    assert "saved_local" in workers_by_kind(outcome.record.summary)

@@ -42,7 +42,7 @@ def test_an_evaluator_with_personal_layers_is_refused(tmp_path, index, share, is
         load_script("train.py", tmp_path)(Context(index, 1, 0))
 
 
-@pytest.mark.parametrize("edited", ["train.py"])
+@pytest.mark.parametrize("edited", ["train.py", "config.yaml"])
 def test_a_script_is_not_started_again_after_an_edit(tmp_path, edited):
     (tmp_path / "config.yaml").write_text("rate: 1")
     text = "open('config.yaml').close()" + _SCRIPT.format(share=None)

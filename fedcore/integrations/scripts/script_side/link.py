@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
+from fedcore.integrations.scripts import opened_files
 from fedcore.integrations.scripts.messages import ScriptProgress, ScriptReply, ScriptVerdict
 from fedcore.integrations.scripts.script_side.forward_watch import ForwardWatch
 from fedcore.integrations.scripts.torchrun import refuse_in_child
@@ -58,6 +59,7 @@ def attach(job: ScriptJob, connection: Connection) -> None:
     process.project = Path.cwd()
     process.job = job
     process.connection = connection
+    opened_files.watch(job.argv[1:], job.data, Path(job.files, "written"))
 
 
 def current_job() -> ScriptJob | None:
