@@ -15,7 +15,13 @@ from typing import TYPE_CHECKING
 import polars as pl
 
 from fedcore.tasks.errors import TableError
-from fedcore_studies.analyses.tables import margins
+from fedcore_studies.analyses.tables.margins import (
+    MAX_TITLE_LINES,
+    VALUE,
+    count_title_lines,
+    has_footer,
+    without_empty_end,
+)
 from fedcore_studies.analyses.tables.table_format import find_format_file
 
 if TYPE_CHECKING:
@@ -55,7 +61,7 @@ def read_delimited(file: Path, declared: TableFormat) -> tuple[pl.DataFrame, str
     table = pl.concat(batches, rechunk=True).select(pl.all().str.strip_chars())
     table.columns = _name_columns(file, first, table, declared)
     if declared.footer_lines is None:
-        table = margins.without_empty_end(table)
+        table = without_empty_end(table)
         _check_footer(file, text, table)
     return table, separator
 
@@ -73,9 +79,9 @@ def _cut_margins(file: Path, text: str, declared: TableFormat) -> tuple[str, str
 
     is_start_declared = declared.skip_lines is not None or declared.header or declared.columns
     if not is_start_declared:
-        first_lines = lines[start : start + margins.MAX_TITLE_LINES]
+        first_lines = lines[start : start + MAX_TITLE_LINES]
         separators = declared.separator or separator or _SEPARATORS
-        titles = margins.count_title_lines(first_lines, separators.strip(" "))
+        titles = count_title_lines(first_lines, separators.strip(" "))
         if any(line.strip() for line in first_lines[:titles]):
             skipped = start + titles
             raise TableError(
@@ -88,7 +94,7 @@ def _cut_margins(file: Path, text: str, declared: TableFormat) -> tuple[str, str
 
 def _check_footer(file: Path, text: str, table: pl.DataFrame) -> None:
     """Refuse a table whose last row seems to be totals or a note, which would count as a person."""
-    if margins.has_footer(table):
+    if has_footer(table):
         last_line = text.rstrip(_SEPARATORS + ' "\n').count("\n") + 1
         setting = "footerLines to the number of lines below its last record, or to 0,"
         raise _refuse(file, "seems to end with totals or a note", setting, last_line)
@@ -190,7 +196,7 @@ def _check_header(file: Path, names: list[str], table: pl.DataFrame) -> None:
         for name, column in zip(names, table, strict=True)
     )
     for position, (name, column) in enumerate(zip(names, table, strict=True), 1):
-        if re.match(margins.VALUE, name) or (only_text and name and (column == name).any()):
+        if re.match(VALUE, name) or (only_text and name and (column == name).any()):
             problem = (
                 f"seems to have no header: field {position} of its first line looks like a value"
             )
