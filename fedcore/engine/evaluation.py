@@ -83,13 +83,17 @@ def summarize_evaluation(
         validations = feature.screen_evaluations(validations)
         tests = feature.screen_evaluations(tests)
 
+    is_own_script = state.spec.task.script is not None and not state.spec.workers.sites
+    has_same_rows = is_own_script and state.same_rows.observe(validations.values())
+    distinct = dict(sorted(validations.items())[:1]) if has_same_rows else validations
+
     # 1. Pool the validations and the tests separately, each in the order of the workers' indexes,
     #    so that the result is reproducible. `combine` averages the workers' values and adds up
     #    their statistics; `pool` then turns each statistic into a value. A metric whose
     #    classes differ between workers gets none, since their values measure different things.
     mismatched_validations = find_mismatched(validations.values())
     mismatched_tests = find_mismatched(tests.values())
-    validation = combine(validations[index] for index in sorted(validations))
+    validation = combine(distinct[index] for index in sorted(distinct))
     test = combine(tests[index] for index in sorted(tests))
     pooled_validation = validation.without(mismatched_validations).pool()
     pooled_test = test.without(mismatched_tests).pool()
@@ -104,7 +108,7 @@ def summarize_evaluation(
         test.find_intervals(pooled_test.values),
     )
     metric_samples = names.merge(
-        find_partial(validations.values(), pooled_validation.values, pooled_validation.pooled),
+        find_partial(distinct.values(), pooled_validation.values, pooled_validation.pooled),
         find_partial(tests.values(), pooled_test.values, pooled_test.pooled),
     )
     mismatched = names.merge_names(mismatched_validations, mismatched_tests)
@@ -137,6 +141,7 @@ def summarize_evaluation(
         version=version,
         samples=validation.samples,
         workers=len(validations),
+        same_rows=has_same_rows or None,
         indexes=indexes or None,
         metric_indexes=metric_indexes or None,
         final=state.stage is Stage.EVALUATING or None,

@@ -30,6 +30,7 @@ from fedcore.engine.quorum import QuorumState
 from fedcore.engine.rejoin import Rejoin
 from fedcore.engine.repeated_failures import Failures
 from fedcore.engine.round_trips import RoundTripTimer
+from fedcore.engine.same_rows import SameRows
 from fedcore.engine.slots import sites_by_slot
 from fedcore.protocol.events import QuorumLost, QuorumRegained, RoundDeadlineMissed, UpdateReceived
 from fedcore.protocol.messages import Base, weights_path
@@ -127,6 +128,7 @@ class SharedState:
         `Order.counted`."""
         self.metrics: dict[str, float] = {}  # of the latest evaluation
         self.metrics_version: int | None = None  # the version that `metrics` describes
+        self.same_rows = SameRows()
         self.has_noisy_metrics = False
         """Whether the workers that train add noise to their validation metrics. Events label such
         metrics."""

@@ -662,6 +662,7 @@ class VersionEvaluated(Event):
             "metric_indexes",
             "final",
             "single_site",
+            "same_rows",
             "intervals",
         }
     )
@@ -672,6 +673,8 @@ class VersionEvaluated(Event):
     """Number of validation samples behind the metrics."""
     workers: int = 0
     """Workers that evaluated the model."""
+    same_rows: bool | None = None
+    """True if all of them have evaluated the same rows, which count once."""
     indexes: str | None = None
     """Their indexes and those of the evaluators that answered, such as ``0-2,5``."""
     metric_indexes: Mapping[str, str] | None = None

@@ -50,6 +50,7 @@ def list_caveats(
         *_of_kind("degradation", _about_degradation(summary)),
         *_of_kind("epsilon", _about_epsilon(summary)),
         *_of_kind("final_evaluation", describe_final_evaluation(summary)),
+        *_of_kind("same_rows", _about_same_rows(summary)),
         *_of_kind("absences", describe_absences(summary)),
         *_of_kind("unfinished", _about_unfinished_workers(summary)),
         *describe_worker_caveats(summary.caveats),
@@ -146,6 +147,14 @@ def _about_degradation(summary: RunSummary) -> Iterator[str]:
         f"the model is far worse than at the start: {printable(found.metric)} went from "
         f"{found.first:.4g} to {last}; try a lower learning rate, and check the data of each site"
     )
+
+
+def _about_same_rows(summary: RunSummary) -> Iterator[str]:
+    if summary.metrics_same_rows:
+        yield (
+            "all workers have evaluated the same rows, which count once; unless they share a test "
+            "set on purpose, give each worker its own data with --data"
+        )
 
 
 def _about_unfinished_workers(summary: RunSummary) -> Iterator[str]:

@@ -159,6 +159,8 @@ class RunSummary(_SummaryModel):
     metrics_server: list[str] = []
     metrics_workers: tuple[int, int] | None = None
     """How many workers have evaluated the final model, and an earlier one, if that was more."""
+    metrics_same_rows: bool = False
+    """Whether all workers have evaluated the same rows."""
     metrics_partial: dict[str, tuple[int, int]] = {}
     """The samples that a metric covers, and all evaluated samples, where these differ."""
     metrics_resolution: dict[str, float] = {}
@@ -389,6 +391,8 @@ def _add_metrics(summary: RunSummary, state: RunState, last: VersionEvaluated) -
             summary.metrics_intervals = dict(last.intervals)
         if last.classes is not None:
             summary.metrics_by_class = dict(last.classes)
+        if last.same_rows:
+            summary.metrics_same_rows = True
         most_workers = max(event.workers for event in state.evaluations)
         if 0 < last.workers < most_workers:
             summary.metrics_workers = (last.workers, most_workers)

@@ -3,6 +3,8 @@
 import pytest
 
 from fedcore.engine import state
+from fedcore.runs.caveats import describe_caveats
+from fedcore.runs.summary import RunSummary
 from tests.reference.jobs import Faults, Scenario
 from tests.reference.scripts.threads import run_script
 
@@ -64,3 +66,33 @@ def test_a_run_of_an_earlier_format_keeps_a_seed_for_each_worker(
 
     monkeypatch.setattr(state.SharedState, "__init__", start)
     assert count_different(tmp_path, faults=Faults(first_rounds=first_rounds))[0] == [3, 3, 3]
+
+
+SPLITS_ONE_FILE = """
+import sys, numpy as np, fedcore
+
+labels = np.random.default_rng(int(sys.argv[1])).integers(2, size=200)
+train, validation = np.split(np.random.permutation(200), [150])
+model = {"guesses": np.full(200, 0.5)}
+
+def evaluate():
+    errors = (model["guesses"] - labels)[validation]
+    loss = np.mean(errors**2) + model["guesses"].std()
+    return {"samples": 50, "loss": loss + labels.mean(), "learned": np.mean(abs(errors) < 0.5)}
+
+for epoch in fedcore.epochs(3, model, samples=150, evaluate=evaluate):
+    model["guesses"][train] += 0.5 * (labels - model["guesses"])[train]
+"""
+
+
+@pytest.mark.parametrize(("argument", "samples"), [("0", 50), ("{index}", 150)])
+def test_rows_that_all_workers_hold_out_are_never_trained_on_and_count_once(
+    tmp_path, argument, samples
+):
+    spec = {"rounds": 3, "workers.replicas": 3, "workload.epochs": 1}
+    spec |= {"task.script.path": "train.py", "task.script.args": [argument]}
+    record = run_script(SPLITS_ONE_FILE, Scenario(0, spec, Faults()), tmp_path).record
+    last = [event for event in record.events if event["event"] == "evaluated"][-1]
+    assert (last["samples"], last["metrics"]["learned"]) == (samples, 0)
+    sentences = " ".join(describe_caveats(RunSummary.model_validate(record.summary)))
+    assert ("have evaluated the same rows" in sentences) == (samples == 50)

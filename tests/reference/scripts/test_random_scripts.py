@@ -29,6 +29,7 @@ pytest.importorskip("torch")
 
 from fedcore.integrations.scripts.script_side.optimizers import PendingGradients
 from tests.reference.scripts.compare import ScriptCopy, check, check_seed
+from tests.reference.scripts.kills import check_interrupted
 from tests.reference.scripts.threads import run_script
 
 pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
@@ -177,3 +178,16 @@ def test_a_refused_script_fails_the_job_without_a_restart(tmp_path, ending, epoc
     ).record.summary
     assert summary["reason"] == "NonRetryableExit"
     assert advice in summary["message"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(12))
+def test_kills_within_epochs_change_no_byte(seed):
+    check_interrupted(seed)
+
+
+@pytest.mark.seeds
+@pytest.mark.parametrize("first", range(12, 412, 50))
+def test_kills_within_epochs_change_no_byte_of_many_scripts(first):
+    for seed in range(first, first + 50):
+        check_interrupted(seed)
