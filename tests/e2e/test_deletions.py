@@ -336,7 +336,7 @@ def test_a_job_whose_claim_is_deleted_while_it_runs_fails_instead_of_starting_ov
     assert job.wait("the loss", lambda status: status.reason == "ClaimLost").phase == "Running"
     job.delete_pod("coordinator-1")
     assert job.wait_end() == "CheckpointFailed"
-    eventually(lambda: job.get("pvc")["items"] == [], "the claim's deletion")
+    eventually(lambda: not team.has("pvc", status.checkpoint_claim), "the claim's deletion")
 
     team.restore_claim(status.checkpoint_volume)
     job.wait("the claim's return", lambda status: status.resumption.reason == "Possible")

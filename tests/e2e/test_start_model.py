@@ -215,7 +215,8 @@ def test_a_killed_coordinator_keeps_the_model_whose_source_has_gone(team, tmp_pa
     if place != "url":
         job.kubectl("delete", "fj", "earlier")
     if place == "volume":
-        eventually(lambda: len(job.get("pvc")["items"]) == 1, "the deletion of the earlier claim")
+        claims = ("pvc", "--selector=fedcore.dev/job=earlier")
+        eventually(lambda: not job.get(*claims)["items"], "the deletion of the earlier claims")
     else:
         Bucket(folder, 10).put("model.safetensors", save({"w": np.zeros(1, np.float32)}))
     job.kubectl("delete", "pod", "next-coordinator-1", "--grace-period=0", "--force")

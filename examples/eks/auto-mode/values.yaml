@@ -7,7 +7,6 @@ jobs:
 profiles:
   default:
     checkpointVolume: {storageClass: fedcore-gp3}
-    stateVolume: {storageClass: fedcore-gp3}
     coordinator:
       nodeSelector: {karpenter.sh/capacity-type: on-demand}
     workers:
