@@ -164,6 +164,7 @@ class Client:
         self._runner = runner
         self._may_defer_saving = may_defer_saving
         self._upload = upload
+        self._state_dir = state_dir
         self._store = StateStore(state_dir, runner.run_id)
         self._state = runner.state
         self._initial = {
@@ -284,6 +285,11 @@ class Client:
         # A task that waits for `accepted` keeps files of its own.
         needs_files = self._runner.wants_accepted or self.abilities.private
         if position is None or len(position) > MAX_POSITION_COUNTS or needs_files:
+            return report
+        # A task may keep anything in its folder, such as personal weights. A script, which has a
+        # position, has a copy of its project there.
+        has_own_files = any(not path.name.startswith(".") for path in self._state_dir.glob("*"))
+        if has_own_files and not position:
             return report
         return report.model_copy(update={"can_rejoin": True, "position": position})
 

@@ -133,3 +133,20 @@ def test_an_unsupported_dtype_is_reported_in_full(tmp_path):
         match=r'tensor "z" of shape \[3\] has the dtype complex128; supported: float32',
     ):
         initial({"z": np.zeros(3, complex)}, tmp_path)
+
+
+def test_a_task_with_files_of_its_own_cannot_rejoin(tmp_path):
+    class Stateless:
+        def __init__(self, context):
+            pass
+
+        def samples(self):
+            return 10
+
+        def train(self, weights, work):
+            return Trained(weights, 10)
+
+    client = start(Stateless, tmp_path)
+    assert train(client, ZERO).report.can_rejoin
+    (tmp_path / "bias.npy").touch()
+    assert not train(client, ZERO, 2).report.can_rejoin

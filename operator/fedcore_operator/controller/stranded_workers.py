@@ -160,6 +160,9 @@ def _obstacle_of_job(job: Job) -> str:
         return "the job uses secure aggregation, and the volume has the history of its sums"
     if spec.privacy is not None:
         return "the job uses differential privacy, and the volume may have its ledger"
+    script = spec.task.script
+    if script is not None and any("{state}" in argument for argument in script.args):
+        return "the script keeps files of its own there"
     # Such a worker tells the coordinator nothing about its disk, and may have logged a request.
     settings = json.dumps([spec.workers.template, spec.workers.container_settings])
     if "FEDCORE_POLICY" in settings or "--policy" in settings:

@@ -93,6 +93,7 @@ def test_it_gets_no_third_claim_if_the_second_has_not_helped():
         ({"security": {"secureAggregation": {"mode": "required"}}}, {}, "secure aggregation"),
         ({"privacy": {"epsilon": 3}}, {}, "differential privacy"),
         ({"workers": {"stateClaimName": "mine-{index}"}}, {}, "workers.stateClaimName"),
+        ({"task": {"script": {"path": "a.py", "args": ["{state}"]}}}, {}, "files of its own"),
         ({"workers": {"env": [{"name": "FEDCORE_POLICY", "value": "/p"}]}}, {}, "a site's policy"),
         (
             {"workers": {"data": [{"indexes": "0-2", "claimName": "a", "mountPath": "/data"}]}},
