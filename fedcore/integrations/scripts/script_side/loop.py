@@ -318,7 +318,17 @@ class Loop:
         self.handover.variables.begin_epoch(
             is_resumed=position.is_within_epoch, is_known=self.handover.has_variables
         )
+        self._prepare_groups()
         self._prepare_data_order()
+
+    def _prepare_groups(self) -> None:
+        """Let the top of a resumed epoch add its parameter groups once more."""
+        position = self.position
+        groups = [value.param_groups for value in self.objects if hasattr(value, "param_groups")]
+        if not position.is_within_epoch:
+            position.first_groups = tuple(map(len, groups))
+        for own_groups, count in zip(groups, position.first_groups, strict=False):
+            del own_groups[count:]
 
     def _prepare_data_order(self) -> None:
         """Let the epoch draw the order of its data as it would have without any restart."""

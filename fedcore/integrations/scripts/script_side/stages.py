@@ -40,6 +40,8 @@ class ScriptPosition(Position):
     first_step_of_epoch: int = 0
     data_order: bytes = b""
     """What has decided the order of the current epoch."""
+    first_groups: tuple[int, ...] = ()
+    """How many parameter groups each optimizer had when the current epoch began."""
     generators_before_peek: bytes = b""
     """If the next batch has already been fetched, to see whether a stream has ended: the state of
     the generators before that."""
