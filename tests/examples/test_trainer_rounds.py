@@ -44,6 +44,22 @@ def test_an_edited_rate_applies_after_a_restart(tmp_path, monkeypatch, way, deca
     assert_edited_rate_applies(tmp_path, way, decays=decays)
 
 
+@pytest.mark.parametrize("unit", ["epochs", "steps"])
+@pytest.mark.parametrize("way", ["transformers", "lightning", "keras"])
+def test_a_trainer_without_moments_loses_nothing_with_its_disk(tmp_path, monkeypatch, way, unit):
+    from tests.integrations.scripts.test_rejoining import run
+
+    monkeypatch.setenv("KERAS_BACKEND", "jax")
+    text = Recipe(way, decays=True).text()
+    options = {"task.script.args": ["0", f"{{{unit}}}", unit]}
+    options |= {"workload.steps": 3} if unit == "steps" else {}
+    whole = run(tmp_path / "whole", text, options, loses_disk=False)
+    rejoined = run(tmp_path / "rejoined", text, options, loses_disk=True)
+    assert [caveat["kind"] for caveat in rejoined.summary["caveats"]] == ["state_lost"]
+    for name, array in whole.model.items():
+        assert rejoined.model[name].tolist() == array.tolist()
+
+
 _ELSEWHERE = "import numpy as np\nelsewhere = map(np.random.default_rng, range(999))\n"
 _OWN_ORDER = """
 class Unseen(OwnSampler):
