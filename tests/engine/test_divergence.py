@@ -41,7 +41,7 @@ class Validated(Descent):
     ("task", "options", "change"),
     [
         ("Validated", {}, "loss went from 1 to 4096"),
-        ("Validated", {"evaluation.patience": 1, "evaluation.metric": "loss"}, "from 1 to 16"),
+        ("Validated", {"evaluation.patience": 2, "evaluation.metric": "loss"}, "from 1 to 256"),
         ("Descent", {}, "train_loss went from 1 to 256"),
     ],
 )
@@ -96,11 +96,12 @@ DIVERGED = {
     "nothing is finite": {"loss": (2.3, NAN), "accuracy": (0.1, NAN)},
     "a regression": {"rmse": (3, 400), "r2": (-0.1, -9000)},
     "only a loss": {"loss": (0.02, 1e5)},
-    "only a test set": {"test_loss": (1, 11)},
-    "recall says nothing": {"loss": (0.7, 30), "recall": (0.2, 1)},
+    "only a test set": {"test_loss": (1, 110)},
+    "recall says nothing": {"loss": (0.7, 300), "recall": (0.2, 1)},
     "one site has other units": {"loss": (1, 1e6), "train": (1e7, 1e6)},
     "the training loss stays high": {"loss": (5.7, 350), "train": (840, 630)},
     "an explosion": {"loss": (2.3, 16), "accuracy": (0.09, 0.09), "train": (1e13, 31)},
+    "an explosion, and no evaluated loss": {"map": (0, 0), "train": (8800, 3.9)},
     "only the training loss": {"train": (2, 300)},
     "a score and the training loss": {"accuracy": (0.1, 0.1), "train": (2, 300)},
 }
@@ -113,9 +114,12 @@ SOUND = {
     "overfitting without a score": {"loss": (0.7, 12), "train": (0.6, 0.001)},
     "an explosion has healed": {"loss": (2.3, 0.4), "train": (1e13, 3)},
     "a training loss that is a sum": {"loss": (0.7, 5), "train": (400, 20)},
+    "a regression in large units": {"r2": (-3, 0.4), "train": (1e10, 1e6)},
+    "a sum of losses is memorized": {"accuracy": (0.5, 0.49), "train": (1500, 0.1)},
     "a converged start": {"loss": (1e-9, 1e-4)},
     "a log-density": {"loss": (-1, 50)},
     "a loss that never was finite": {"loss": (NAN, NAN)},
+    "a GAN with an evaluation": {"loss": (0.7, 15), "train": (1.4, 16)},
     "a GAN": {"train": (0.01, 30)},
     "only the score has fallen": {"loss": (0.3, 0.9), "accuracy": (0.9, 0.5)},
 }
@@ -137,7 +141,10 @@ def test_what_counts_as_diverged(case):
 
 @pytest.mark.parametrize(("last", "has_diverged"), [(50, False), (500, True)])
 def test_a_loss_on_other_samples_must_grow_a_hundredfold(last, has_diverged):
-    history = LossHistory(first=measure(0, {"loss": 1}), last=measure(5, {"loss": last}, 70))
+    history = LossHistory(
+        first=measure(0, {"loss": 1, "accuracy": 0.9}),
+        last=measure(5, {"loss": last, "accuracy": 0.1}, 70),
+    )
     assert (find_divergence(history, {}) is not None) == has_diverged
 
 

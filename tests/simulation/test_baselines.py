@@ -125,7 +125,7 @@ def test_with_secure_aggregation_only_the_site_sees_its_comparison(tmp_path):
     )
     assert f"({interval['low']:.3f} to {interval['high']:.3f})" in shown
     assert (
-        "gain in roc_auc (paired bootstrap)"
+        "gain in roc_auc (paired bootstrap, assuming independent rows)"
         in (tmp_path / "state-1/worker-1/comparison.html").read_text()
     )
 

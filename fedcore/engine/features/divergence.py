@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 _FACTOR = 10
 _WIDE_FACTOR = 100
-"""For weaker evidence: a loss on other samples, a training loss, or one that may be overfitting."""
+"""For weaker evidence: a loss on other samples, a training loss, or a loss without a score."""
 _EXPLOSION_FACTOR = 1000
 """A training loss so far above the initial model's loss is not just in another unit."""
 _FACTOR_AFTER_EXPLOSION = 2
@@ -41,6 +41,7 @@ _SMALL_LOSS = 1.0
 _CHANCE = 0.6
 """A score above this is better than guessing one of two classes."""
 _CLEAR_GAIN = 0.1
+_TRAIN_LOSS = TRAIN_PREFIX + "loss"
 _KEY = "divergence"
 
 
@@ -71,13 +72,15 @@ class LossGrowth(NamedTuple):
     """A loss at the start and at the end of a run. ``last`` is infinite if it was not finite."""
 
     name: str
-    first: float
+    first: float | None
+    """None if it has exploded before it was first measured; ``last`` is then its highest value."""
     last: float
 
     def exceeds(self, factor: float, floor: float = 0.0) -> bool:
         """Return whether it has grown by this factor, from its first value or ``floor``."""
         # A loss that can be negative, such as a log-density, has no meaningful ratio.
-        has_grown = self.first > 0 and self.last > factor * max(self.first, floor)
+        first = self.first or 0.0
+        has_grown = first > 0 and self.last > factor * max(first, floor)
         return has_grown or math.isinf(self.last)
 
 
@@ -123,7 +126,9 @@ class Divergence(Feature):
             return None
         # Sites get this message, and the values may be those of one of them.
         if self.state.spec.workers.sites:
-            change = "is far higher than at the start"
+            change = "has grown out of bounds"
+        elif growth.first is None:
+            change = f"has reached {growth.last:.4g}, and the model has learned nothing"
         elif math.isinf(growth.last):
             change = f"went from {growth.first:.4g} to NaN or infinity"
         else:
@@ -157,9 +162,11 @@ def find_divergence(history: LossHistory, main_metric: Mapping[str, str]) -> Los
 
     # 2. A score must have collapsed, or have stayed at the level of guessing.
     floor = _SMALL_LOSS
+    has_no_gain = False
     if score is not None:
         before = first.metrics[score]
         after = last.metrics.get(score)
+        has_no_gain = after is None or after <= before
         if after is None or has_fallen_far(before, after):
             floor = 0.0
         elif not _has_learned_nothing(before, after):
@@ -167,24 +174,37 @@ def find_divergence(history: LossHistory, main_metric: Mapping[str, str]) -> Los
 
     # 3. Without an evaluated loss, only the training loss is left.
     if loss is None:
-        if history.first_train_loss is None or history.last_train_loss is None:
-            return None
-        growth = LossGrowth(
-            TRAIN_PREFIX + "loss", history.first_train_loss, history.last_train_loss
-        )
-        return growth if growth.exceeds(_WIDE_FACTOR, floor) else None
+        explosion = _find_explosion(history) if has_no_gain else None
+        return _find_training_growth(history, floor) or explosion
 
     # 4. Ask for more growth where something else could explain it, and for less after an explosion.
-    growth = LossGrowth(loss, first.metrics[loss], last.metrics.get(loss, math.inf))
-    fits_its_data = history.last_train_loss is not None and history.last_train_loss < growth.first
-    may_overfit = score is None and fits_its_data
-    has_exploded = history.highest_train_loss > _EXPLOSION_FACTOR * max(growth.first, _SMALL_LOSS)
+    first_loss = first.metrics[loss]
+    growth = LossGrowth(loss, first_loss, last.metrics.get(loss, math.inf))
+    peak = history.highest_train_loss / max(first_loss, _SMALL_LOSS)
+    fits_its_data = history.last_train_loss is not None and history.last_train_loss < first_loss
+    # Without a score, only the training loss can rule out overfitting, or a GAN's ups and downs.
+    may_be_sound = score is None and (fits_its_data or peak <= _WIDE_FACTOR)
     factor = _FACTOR
-    if may_overfit or first.samples != last.samples:
+    if may_be_sound or first.samples != last.samples:
         factor = _WIDE_FACTOR
-    elif has_exploded:
+    elif peak > _EXPLOSION_FACTOR:
         factor = _FACTOR_AFTER_EXPLOSION
     return growth if growth.exceeds(factor, floor) else None
+
+
+def _find_training_growth(history: LossHistory, floor: float) -> LossGrowth | None:
+    if history.first_train_loss is None or history.last_train_loss is None:
+        return None
+    growth = LossGrowth(_TRAIN_LOSS, history.first_train_loss, history.last_train_loss)
+    return growth if growth.exceeds(_WIDE_FACTOR, floor) else None
+
+
+def _find_explosion(history: LossHistory) -> LossGrowth | None:
+    """Return a training loss that was huge, and has settled without fitting the data."""
+    last = history.last_train_loss
+    if last is None or last < _SMALL_LOSS or history.highest_train_loss <= _EXPLOSION_FACTOR * last:
+        return None
+    return LossGrowth(_TRAIN_LOSS, None, history.highest_train_loss)
 
 
 def _has_result(measurement: Measurement, name: str) -> bool:

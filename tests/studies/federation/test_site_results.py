@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from fedcore.engine.evaluation import summarize_evaluation
+from fedcore.engine.membership import Members
 from fedcore.engine.scheme_traits import SchemeTraits
 from fedcore.metrics.pooling import ClientMetrics
 from fedcore.protocol.run_files import EVENTS, JOB, REPORT, RESULTS, SUMMARY
@@ -113,6 +114,7 @@ def evaluate(slots, own, tests=None):
         traits=SchemeTraits(),
         server_metrics={},
         stage=None,
+        members=Members(replicas=0),
         has_noisy_metrics=False,
     )
     given = [
@@ -187,6 +189,6 @@ def test_sites_do_not_learn_at_which_worker_a_metric_is_undefined(tmp_path, monk
     monkeypatch.setattr("fedcore_studies.federation.site_results.find_spec", lambda _: False)
     assert test_undefined_metrics.run(tmp_path, "dice", [0.9, 0.9, 0]).metrics_undefined
     text = "".join(packed(tmp_path / "run").values())
-    assert "auc" in text
+    assert "dice" in text
     assert "metrics_undefined" not in text
     assert "stayed at" not in text
