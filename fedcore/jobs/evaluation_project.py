@@ -102,7 +102,9 @@ def evaluation_project(
             if code != folder:
                 _copy_code(code, folder)
                 (folder / STUDY_FILE).unlink(missing_ok=True)  # the job has its study already
-            shutil.copyfile(model, folder / MODEL)
+            # A regression has its coefficients in the job's parameters instead.
+            if "initialWeights" in data["spec"]["task"]:
+                shutil.copyfile(model, folder / MODEL)
             code = folder
         (folder / JOB).write_text(dump_yaml(data), "utf-8")
         yield EvaluationProject(folder / JOB, code, run_dir)

@@ -166,6 +166,17 @@ def test_sites_get_the_code_and_the_model_but_not_the_training_tables(fedcore, t
             ).read_bytes()
 
 
+@pytest.mark.slow
+@pytest.mark.studies
+def test_the_validation_of_a_regression_ships_no_file(fedcore, tmp_path):
+    fedcore("init study --template glm")
+    fedcore("run study --run-dir fit --no-report")
+    with evaluation_project(
+        str(tmp_path / "fit"), None, Transcript(), best=False, sites=["a"]
+    ) as project:
+        assert [file.name for file in project.code.iterdir()] == ["job.yaml"]
+
+
 @pytest.mark.parametrize(("name", "sites"), [("heart", ["d"]), ("another", [])])
 @pytest.mark.studies
 def test_a_validation_carries_the_amendments_of_its_own_study(tmp_path, monkeypatch, name, sites):
