@@ -76,6 +76,11 @@ _IDIOMS = {
         "pass",
         "Run.calls += 1; step(batch + Run.calls)",
     ),
+    "object with slots": (
+        "class Run:\n    __slots__ = ('calls',)\nrun = Run(); run.calls = 0",
+        "pass",
+        "run.calls += 1; step(batch + run.calls)",
+    ),
     "new dict with a lambda": (
         "import collections",
         "seen = collections.defaultdict(lambda: 1)",

@@ -165,6 +165,11 @@ class ObjectWatch:
         has_state = hasattr(type(value), "load_state_dict") and not isinstance(value, Iterable)
         if is_generator(value) or (has_state and not is_own and not is_module):
             return Stateful(parts_of_all([value]))
+        if is_own and attributes is None:
+            slots = [
+                name for base in type(value).__mro__ for name in getattr(base, "__slots__", ())
+            ]
+            return hold_attributes(value, [name for name in slots if hasattr(value, name)])
         if type(attributes) is not dict or isinstance(value, ModuleType):
             return None
         # A cache may grow to the size of the data, and the other attributes say what is in it.
