@@ -417,7 +417,9 @@ def test_a_stream_stops_within_an_epoch_only_if_its_round_is_over(tmp_path):
 
 
 def test_client_level_privacy_publishes_nothing_that_a_script_has_noted(tmp_path):
-    text = SCRIPT.format(setup="loader = DataLoader(Stream(), 2)", loop=LOOP)
+    loop = LOOP + "        fedcore.log(loss=1.0)\ntorch.save(local, 'model.pt')"
+    loop = loop.replace("step(batch)", "step(batch); local = copy.deepcopy(model.state_dict())")
+    text = SCRIPT.format(setup="import copy", loop=loop)
     options = {"workload.steps": 2, "privacy.unit": "client", "privacy.epsilon": 8}
     record = run_text(tmp_path, text, options=options).record
     assert record.summary["phase"] == "Succeeded", record.summary["message"]

@@ -58,6 +58,7 @@ class _PerThread(threading.local):
     """Stands in for the state that `link` keeps for its process."""
 
     job = connection = loop = seeds = None
+    has_made_sum = False
 
 
 class _OwnListeners(threading.local):

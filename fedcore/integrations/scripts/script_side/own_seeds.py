@@ -22,7 +22,7 @@ class OwnSeeds:
 
     def __init__(self, *parts: object) -> None:
         self._seed = derive_seed(parts)
-        self._unseeded = {random, np.random}
+        self._unseeded: set[Any] = {random, np.random}
         self._functions = {module: module.seed for module in self._unseeded}
         for module in self._functions:
             self._watch(module)

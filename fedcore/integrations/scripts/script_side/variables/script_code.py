@@ -102,7 +102,7 @@ class ScriptCode:
             yield name, frame.f_globals, frame.f_code
         for name, module in sorted(sys.modules.items()):
             namespace = getattr(module, "__dict__", {})  # `getattr` would load a lazy module
-            spec = namespace.get("__spec__")
+            spec: Any = namespace.get("__spec__")
             is_own = spec is not None and self._is_own_file(spec.origin or "")
             if is_own and name not in running and Path(spec.origin).is_file():
                 yield name, namespace, spec.loader.get_code(spec.name)
@@ -130,7 +130,7 @@ class ScriptCode:
             lambda: (set(), set(), set())
         )
         for step in instructions:
-            read, attributes, assigned = lines[step.positions and step.positions.lineno]  # type: ignore[index]  # positions are never empty
+            read, attributes, assigned = lines[step.positions and step.positions.lineno]
             for verb, name in list_accesses(step):
                 (read if verb == "LOAD" else assigned).add(name)
             if step.opname in {"LOAD_ATTR", "LOAD_METHOD"}:

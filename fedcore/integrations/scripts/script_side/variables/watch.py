@@ -51,7 +51,8 @@ SCALARS = (type(None), bool, int, float, complex, str, bytes, np.generic)
 _MAX_CHILDREN = 2_000
 """The items of a larger container are data. Their order is watched, but not their content."""
 _MAX_OBJECTS = 20_000
-_COUNTING = (itertools.count, *(type(iter(items)) for items in ([], (), range(0), np.zeros(0))))
+_SEQUENCES: tuple[Any, ...] = ([], (), range(0), np.zeros(0))
+_COUNTING: tuple[type, ...] = (itertools.count, *(type(iter(items)) for items in _SEQUENCES))
 
 
 class Pickled(NamedTuple):
@@ -87,7 +88,8 @@ class ObjectWatch:
         self.holders: dict[Address, Holder] = {}
         self.iterators: list[Address] = []
         """Where the script has iterators, whose positions are out of reach."""
-        waiting = deque(((key,), value) for key, value in self._roots.items())
+        waiting: deque[tuple[Address, Any]] = deque()
+        waiting.extend(((key,), value) for key, value in self._roots.items())
         while waiting:
             address, value = waiting.popleft()
             if not isinstance(value, SCALARS) and id(value) not in self._addresses:
@@ -125,7 +127,7 @@ class ObjectWatch:
             return None
         if is_array(value):
             return Values(value) if self._can_watch(value) else None
-        if isinstance(value, _COUNTING):
+        if type(value) in _COUNTING:
             return Count(value)
         if isinstance(value, dict):
             return hold_dict(value)
