@@ -21,6 +21,7 @@ pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
 
 _SAMPLER = """
 import numpy as np
+random.seed(5)
 elsewhere = np.random.default_rng(5)
 endless = (number for number in range(999))
 
