@@ -513,7 +513,7 @@ class Client:
         )
         self.context.evaluate_only = is_evaluator = index >= job.clients
         self.context.private, self.adds_noise = job.private, job.private and not is_evaluator
-        seed_global_generators("create", job.seed, index)
+        seed_global_generators("create", job.seed, 0)  # all split their data alike
         self.task = create_task(self.context)
         self.state, self.residual, self.accepted = deepcopy(self.context.state), {}, set()
         if is_evaluator:

@@ -139,13 +139,16 @@ class SweepPlan:
 
 def _spell(spec: dict[str, Any]) -> list[dict[str, Any]]:
     """Return a dumped spec as each format has hashed it, the newest first."""
-    # Format 1 lacks these two fields. If a job sets one, it gets the same spelling twice.
-    workers = {
-        name: value
-        for name, value in spec["workers"].items()
-        if name not in {"resources", "env"} or value is not None
-    }
-    return [spec, spec | {"workers": workers}]
+    spellings = [spec]
+    # The fields that formats 4 and 2 have added. A job that sets one gets a spelling twice.
+    for added in ({"state_volume"}, {"resources", "env"}):
+        workers = {
+            name: value
+            for name, value in spellings[-1]["workers"].items()
+            if name not in added or value is not None
+        }
+        spellings.append(spec | {"workers": workers})
+    return spellings
 
 
 def _digest(identity: object) -> str:

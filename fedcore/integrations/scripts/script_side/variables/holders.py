@@ -31,7 +31,7 @@ _TORCH_SAMPLE = 2**10
 _MAX_COPIED_BYTES = 2**16
 
 
-class Mark(Enum):
+class Marker(Enum):
     """Stands where the script has no key or no value."""
 
     CONTENT = auto()
@@ -60,7 +60,7 @@ class Holder:
 
     def reset(self, key: Any) -> None:
         """Give one key the value that it had at the start."""
-        self.put(key, self.start.get(key, Mark.ABSENT))
+        self.put(key, self.start.get(key, Marker.ABSENT))
 
 
 class Entries(Holder):
@@ -76,11 +76,11 @@ class Entries(Holder):
     def find_changes(self) -> dict[Any, Any]:
         """Return the entries that have been added, replaced or removed."""
         current = self._read()
-        removed = {key: Mark.ABSENT for key in self.start if key not in current}
+        removed = {key: Marker.ABSENT for key in self.start if key not in current}
         return removed | {
             key: value
             for key, value in current.items()
-            if value is not self.start.get(key, Mark.ABSENT)
+            if value is not self.start.get(key, Marker.ABSENT)
         }
 
     def put(self, key: Any, value: Any) -> None:
@@ -96,7 +96,7 @@ def hold_dict(entries: dict[Any, Any], is_watched: Callable[[Any], bool] | None 
         return {key: copy[key] for key in filter(is_watched, copy)} if is_watched else copy
 
     def write(key: Any, value: Any) -> None:
-        if value is Mark.ABSENT:
+        if value is Marker.ABSENT:
             entries.pop(key, None)
         else:
             entries[key] = value
@@ -130,7 +130,7 @@ class Items(Holder):
             return {}
         positions = {id(item): position for position, item in enumerate(first)}
         order = np.array([positions.get(id(item), -1) for item in items], np.int64)
-        return {Mark.CONTENT: (order, [item for item in items if id(item) not in positions])}
+        return {Marker.CONTENT: (order, [item for item in items if id(item) not in positions])}
 
     def put(self, key: Any, value: Any) -> None:  # noqa: ARG002 - there is one key
         """Refill the container."""
@@ -164,7 +164,7 @@ class Values(Holder):
 
     def find_changes(self) -> dict[Any, Any]:
         """Return the array if it has been written to."""
-        return {} if self._describe() == self._first_state else {Mark.CONTENT: self._values()}
+        return {} if self._describe() == self._first_state else {Marker.CONTENT: self._values()}
 
     def _values(self) -> Any:
         """Return a view, since a pickle would only refer to the array itself."""
@@ -208,7 +208,7 @@ class Count(Holder):
 
     def find_changes(self) -> dict[Any, Any]:
         """Return how many items have been taken."""
-        return {Mark.CONTENT: self._count_taken()} if self._count_taken() else {}
+        return {Marker.CONTENT: self._count_taken()} if self._count_taken() else {}
 
     def put(self, key: Any, value: Any) -> None:  # noqa: ARG002 - there is one key
         """Take items until it is that many, or raise `ResumeError` if it is more already."""
@@ -231,7 +231,7 @@ class Stateful(Holder):
 
     def find_changes(self) -> dict[Any, Any]:
         """Return the state, whether or not it has changed."""
-        return {Mark.CONTENT: [part.get() for part in self._parts]}
+        return {Marker.CONTENT: [part.get() for part in self._parts]}
 
     def put(self, key: Any, value: Any) -> None:  # noqa: ARG002 - there is one key
         """Load a state."""

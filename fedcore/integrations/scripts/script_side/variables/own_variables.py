@@ -23,7 +23,7 @@ from fedcore.integrations.scripts.script_side.model import TreeModel
 from fedcore.integrations.scripts.script_side.trees import named_leaves
 from fedcore.integrations.scripts.script_side.variables.bytecode import live_names
 from fedcore.integrations.scripts.script_side.variables.enumeration import Enumeration
-from fedcore.integrations.scripts.script_side.variables.holders import Holder, Mark
+from fedcore.integrations.scripts.script_side.variables.holders import Holder, Marker
 from fedcore.integrations.scripts.script_side.variables.watch import (
     SCALARS,
     Address,
@@ -58,7 +58,7 @@ class Slot(NamedTuple):
         return str(self.key if isinstance(self.holder, str) else self.holder[0][1])
 
 
-class Snapshot(NamedTuple):
+class VariableSnapshot(NamedTuple):
     """The script's variables at one moment."""
 
     pickled: Pickled
@@ -76,8 +76,8 @@ class Snapshot(NamedTuple):
 class SavedVariables(NamedTuple):
     """The variables' part of a client state."""
 
-    now: Snapshot
-    at_epoch_start: Snapshot | None
+    now: VariableSnapshot
+    at_epoch_start: VariableSnapshot | None
     """None between two epochs."""
     code: str
 
@@ -112,14 +112,14 @@ class OwnVariables:
         self._model = model
         self._start = self._read_variables()
         self._watch = ObjectWatch(code, _list_kept(model, passed), self._start)
-        self._at_epoch_start: Snapshot | None = None
+        self._at_epoch_start: VariableSnapshot | None = None
         self._within_epoch: SavedVariables | None = None
         self._live_at_epoch_start: set[Slot] = set()
         self._at_batches: dict[Slot, Any] = {}
         self._enumeration: Enumeration | None = None
         self._has_trained = False
         self._left_iterators: list[str] = []
-        """`Snapshot.iterators` of the latest one that was restored."""
+        """`VariableSnapshot.iterators` of the latest one that was restored."""
 
     # -- the places of the loop --------------------------------------------------------------------
 
@@ -181,7 +181,7 @@ class OwnVariables:
 
     # -- saving ------------------------------------------------------------------------------------
 
-    def _take(self, *, is_within_epoch: bool = False) -> Snapshot:
+    def _take(self, *, is_within_epoch: bool = False) -> VariableSnapshot:
         changes = self._find_changes()
         values = {
             slot: value
@@ -206,7 +206,7 @@ class OwnVariables:
             for slot, value in self._at_batches.items()
             if is_within_epoch and _is_plain(values.get(slot, [])) and values[slot] == value
         ]
-        return Snapshot(
+        return VariableSnapshot(
             pickled,
             sorted({slot.name for slot in lost}),
             sorted({slot.name for slot in left if has_position(changes[slot])}),
@@ -228,7 +228,7 @@ class OwnVariables:
         changes = {
             slot: value
             for slot, value in self._read_variables().items()
-            if value is not self._start.get(slot, Mark.ABSENT)
+            if value is not self._start.get(slot, Marker.ABSENT)
         }
         for address, holder in self._watch.holders.items():
             changes |= {Slot(address, key): value for key, value in holder.find_changes().items()}
@@ -258,13 +258,13 @@ class OwnVariables:
             holder = self._watch.holder_of(self._start.get(slot))
         else:
             holder = self._watch.find_holder(slot.holder)
-            if holder is not None and slot.key is not Mark.CONTENT:
+            if holder is not None and slot.key is not Marker.CONTENT:
                 holder = self._watch.holder_of(holder.start.get(slot.key))
         return None if holder is None else holder.first_rows
 
     # -- restoring ---------------------------------------------------------------------------------
 
-    def _restore(self, snapshot: Snapshot, skipped: Sequence[Slot]) -> None:
+    def _restore(self, snapshot: VariableSnapshot, skipped: Sequence[Slot]) -> None:
         if snapshot.lost:
             raise ResumeError(
                 f"the script cannot go on where it was, because its variable "
@@ -309,7 +309,7 @@ class OwnVariables:
         is_spent = self._has_trained and _SPENT_PRIVACY.search(f"{slot.name} {slot.key!s:.100}")
         return bool(is_spent) or self._is_made_anew(slot, current[slot])
 
-    def _find_other_data(self, snapshot: Snapshot) -> list[Slot]:
+    def _find_other_data(self, snapshot: VariableSnapshot) -> list[Slot]:
         """Return the slots whose rows the loop has changed, but which now start with other rows.
 
         A script that shuffles its data would otherwise get the old data back. The slots of the
@@ -374,7 +374,7 @@ def _is_plain(value: Any) -> bool:
 
 
 def _has_plain_key(slot: Slot) -> bool:
-    return isinstance(slot.key, int | str | Mark)
+    return isinstance(slot.key, int | str | Marker)
 
 
 def _list_tree(tree: Any) -> list[Any]:
