@@ -7,6 +7,7 @@ The site's private folder has:
 
 - ``frozen/VERSION/data``: the tables and their format files, which jobs get
 - ``frozen/VERSION/ids``: the keyed id of each row, as uint64
+- ``frozen/VERSION/format.json``: the number of the copy's format
 - ``mappings/STUDY.yaml``: how the table provides a study's variables
 - ``people/DATASET/ID``: the sorted ids of a set of people, which are never deleted
 """
@@ -27,11 +28,13 @@ from pydantic import BaseModel
 
 from fedcore._util.files.secret import lasting_secret
 from fedcore._util.files.sync import copy_atomically, sync_directory, write_atomically
+from fedcore.protocol.format_number import write_format
 from fedcore.spec.sections.codebook import Codebook  # noqa: TC001 - as above
 from fedcore_studies.analyses.cohort.files import ACCOUNT_FILE, mapping_file, typed_file
 from fedcore_studies.analyses.tables.categories import as_text
 from fedcore_studies.analyses.tables.reading import SUFFIXES, read_cells, read_table, table_files
 from fedcore_studies.analyses.tables.table_format import TableFormat, find_format_file, read_format
+from fedcore_studies.federation.site.frozen_format_3 import COPY_FORMAT, upgrade_copy
 from fedcore_studies.federation.study_terms import ANALYSIS_NAMES
 
 if TYPE_CHECKING:
@@ -87,6 +90,11 @@ class DataVault:
         self.folder = private_folder.absolute()
         self._copies = self.folder / "frozen"
         self.mappings = self.folder / "mappings"
+
+    def upgrade_copies(self) -> None:
+        """Give all complete copies the newest format. Raises OSError."""
+        for ids in self._copies.glob("*/ids"):
+            upgrade_copy(ids.parent)
 
     def find_mapping(self, study_id: str, dataset: SiteDataset) -> Path:
         """Return the file with a study's mapping, or until it has one, that beside the table."""
@@ -144,6 +152,7 @@ class DataVault:
                 source, self.build_cohort(study_id, dataset, codebook), key, folder
             )
         write_atomically(root / "ids", (_hash_person(person, key) for person in people))
+        write_format(root, COPY_FORMAT)
 
         if self._stamp(study_id, dataset) != stamp:
             raise ValueError(f"{source} is being changed; try again")

@@ -104,6 +104,7 @@ class SiteRunner:
         self._lock = _lock_store(self._store)
         self._code = JobCode(self._store)
         self._vault = DataVault(self._store.folder)
+        self._vault.upgrade_copies()
 
         # The agent and its latest plan.
         try:

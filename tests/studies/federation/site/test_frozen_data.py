@@ -240,3 +240,21 @@ def test_a_code_for_a_missing_id_need_not_fit_the_pseudonyms(vault, tmp_path):
     (tmp_path / "format.yaml").write_text("missingIn: {id: [unknown]}")
     copy = vault.freeze("heart", SiteDataset(path=tmp_path / "a.parquet", person="id"), None)
     assert read_table(copy.path)["id"].is_null().to_list() == [False, True]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "cp1252", "utf-16"])
+def test_a_copy_of_format_3_is_read_as_it_was_approved(tmp_path, vault, encoding):
+    source = tmp_path / "table.csv"
+    source.write_text("name,dose\nAnna,1\nBert,2\n")
+    old, new = (vault.freeze("study", SiteDataset(path=source), None) for _ in range(2))
+    # Format 3 copied such a file as it was, and read all of its rows.
+    (old.folder.parent / "format.json").unlink()
+    old.path.write_text("name,dose\nJürgen,1\nBert,2\nTotal,3\n", encoding)
+    settings = new.path.with_name("table.csv.format.yaml").read_bytes()
+    with pytest.raises(ValueError, match=r"encoding|footerLines"):
+        read_table(old.path)
+
+    vault.upgrade_copies()
+
+    assert read_table(old.path)["name"].to_list() == ["Jürgen", "Bert", "Total"]
+    assert new.path.with_name("table.csv.format.yaml").read_bytes() == settings
