@@ -135,6 +135,11 @@ def test_enumerate_counts_on(tmp_path, wrapper):
     assert_undisturbed(tmp_path, "", write_loop(top, body, batches))
 
 
+def test_batches_that_a_variable_holds_are_no_second_iterator(tmp_path):
+    top = "pairs = enumerate(zip(fedcore.batches(loader), 'abcdefgh'))"
+    assert_undisturbed(tmp_path, "", write_loop(top, "step(batch[1][0] + bool(pairs))", "pairs"))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "idiom", ["count and tensor of sums", "large array in place", "list of rates"]
@@ -199,6 +204,13 @@ def test_what_evaluate_has_noted_stays(tmp_path):
             "meter['count'] += 1; step(batch)",
             "variable meter holds something that cannot be pickled",
             id="count beside a file",
+        ),
+        pytest.param(
+            "",
+            "second = iter(DataLoader(rows, 2))",
+            "step(batch + next(second))",
+            "iterator in its variable second would start over",
+            id="second loader",
         ),
     ],
 )

@@ -141,7 +141,9 @@ def test_a_codebook_is_drafted(fedcore):
 
 
 def test_the_empty_rows_of_a_spreadsheet_are_not_people(fedcore, tmp_path):
-    (tmp_path / "a.csv").write_text("age;smoker\n" + "50;yes\n" * 30 + "60;no\n" * 70 + ";\n" * 150)
+    # Those at the end are not even read.
+    rows = "50;yes\n" * 30 + ";\n" * 150 + "60;no\n" * 70 + ";\n" * 9
+    (tmp_path / "a.csv").write_text("age;smoker\n" + rows)
     shown = fedcore("stats", "a.csv").output
     assert shown.splitlines()[1].split() == ["People,", "n", "100"]
     assert "150 blank rows" in shown

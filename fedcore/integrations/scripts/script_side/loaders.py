@@ -58,7 +58,9 @@ def site_samples(objects: Sequence[Any], processes: int) -> int | None:
     if not loaders:
         return None
     if len(loaders) > 1:
-        raise TaskRefusedError("pass only the DataLoader of the training data")
+        raise TaskRefusedError(
+            "pass only the DataLoader of the training data; if there are several, pass samples=N"
+        )
     samples = loader_samples(loaders[0])
     data = loaders[0].dataset
     if samples is None or not hasattr(data, "__len__"):

@@ -173,7 +173,7 @@ class Values(Holder):
     def put(self, key: Any, value: Any) -> None:  # noqa: ARG002 - there is one key
         """Copy values of the same shape into the array."""
         if value.shape != self._array.shape:
-            raise ResumeError("an array of the script has another shape than in earlier rounds")
+            raise ResumeError("an array of the script has changed its shape since earlier rounds")
         is_array = isinstance(value, np.ndarray)
         with nullcontext() if is_array else sys.modules["torch"].no_grad():
             self._array[...] = value

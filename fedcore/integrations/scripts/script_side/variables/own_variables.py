@@ -31,6 +31,7 @@ from fedcore.integrations.scripts.script_side.variables.watch import (
     Pickled,
     belongs_to_job,
     has_position,
+    reads_batches,
 )
 from fedcore.tasks.errors import ResumeError
 
@@ -67,6 +68,8 @@ class VariableSnapshot(NamedTuple):
     """The variables whose content could not be saved."""
     iterators: list[str]
     """The variables in which the loop has put an iterator."""
+    other_passes: list[str]
+    """Those of them that the top of the epoch creates, and that its batches read on the side."""
     rows: dict[Slot, tuple[int, int]]
     """What `_describe_rows` says of the start, for the slots that had rows."""
     settings: list[Slot]
@@ -200,6 +203,12 @@ class OwnVariables:
             pickled = self._try_dump(values, left + failed)
             assert pickled is not None
 
+        iterators = [slot for slot in left if has_position(changes[slot])]
+        other_passes = [
+            slot
+            for slot in iterators
+            if is_within_epoch and self._is_set_at_top(slot) and not reads_batches(changes[slot])
+        ]
         rows = {slot: self._describe_rows(slot) for slot in values if _has_plain_key(slot)}
         settings = [
             slot
@@ -209,7 +218,8 @@ class OwnVariables:
         return VariableSnapshot(
             pickled,
             sorted({slot.name for slot in lost}),
-            sorted({slot.name for slot in left if has_position(changes[slot])}),
+            sorted({slot.name for slot in iterators}),
+            sorted({slot.name for slot in other_passes}),
             {slot: description for slot, description in rows.items() if description},
             settings,
         )
@@ -242,11 +252,15 @@ class OwnVariables:
             return True
         # The top of the epoch has created this data, and does so again.
         is_data = is_loader(value) or is_torch(value, "utils.data.Dataset")
-        if is_data and is_within_epoch and isinstance(slot.holder, str):
-            return slot not in self._live_at_epoch_start
+        if is_data and is_within_epoch:
+            return self._is_set_at_top(slot)
         # A script may pass new arrays to `fedcore.sync`, which then get the global model.
         is_tree = isinstance(self._model, TreeModel) and not isinstance(value, SCALARS)
         return is_tree and any(value is part for part in _list_tree(self._model.value))
+
+    def _is_set_at_top(self, slot: Slot) -> bool:
+        """Return whether a slot is a variable that each epoch assigns before it reads it."""
+        return isinstance(slot.holder, str) and slot not in self._live_at_epoch_start
 
     def _holds_state(self, value: Any) -> bool:
         is_container = isinstance(value, dict | list | tuple | set | deque)
@@ -271,6 +285,12 @@ class OwnVariables:
                 f"{first_names(snapshot.lost, _MAX_NAMES)} holds something that cannot be pickled, "
                 "such as an open file or an iterator; create that before the loop, or keep it in "
                 "a variable of its own"
+            )
+        if snapshot.other_passes:
+            raise ResumeError(
+                "the script cannot go on within its epoch, because the iterator in its variable "
+                f"{first_names(snapshot.other_passes, _MAX_NAMES)} would start over; pass all data "
+                "to fedcore.batches, as in fedcore.batches(zip(source, target))"
             )
         try:
             entries, left = self._watch.load(snapshot.pickled)

@@ -7,6 +7,7 @@ the data and the script's classes, and it never copies them.
 
 from __future__ import annotations
 
+import gc
 import io
 import itertools
 import pickle
@@ -14,7 +15,7 @@ import sys
 from argparse import Namespace
 from collections import deque
 from collections.abc import Iterable, Iterator
-from types import CellType, FunctionType, ModuleType, SimpleNamespace
+from types import CellType, FunctionType, GeneratorType, ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -51,6 +52,8 @@ SCALARS = (type(None), bool, int, float, complex, str, bytes, np.generic)
 _MAX_CHILDREN = 2_000
 """The items of a larger container are data. Their order is watched, but not their content."""
 _MAX_OBJECTS = 20_000
+_MAX_WRAPPERS = 6
+_BATCHES = "BatchLoop.iterate"
 _SEQUENCES: tuple[Any, ...] = ([], (), range(0), np.zeros(0))
 _COUNTING: tuple[type, ...] = (itertools.count, *(type(iter(items)) for items in _SEQUENCES))
 
@@ -253,6 +256,16 @@ def is_array(value: Any) -> bool:
 def has_position(value: Any) -> bool:
     """Return whether a value is an iterator, other than a file."""
     return isinstance(value, Iterator) and not isinstance(value, io.IOBase)
+
+
+def reads_batches(iterator: Any, depth: int = _MAX_WRAPPERS) -> bool:
+    """Return whether an iterator is that of `fedcore.batches`, or wraps it as ``enumerate`` does."""
+    # The state is saved while the batches are being asked, or are waiting in `fedcore.sync`.
+    has_frame = isinstance(iterator, GeneratorType)
+    if has_frame and (iterator.gi_running or iterator.gi_code.co_qualname == _BATCHES):
+        return True
+    wrapped = [part for part in gc.get_referents(iterator) if isinstance(part, Iterator | tuple)]
+    return depth > 0 and any(reads_batches(part, depth - 1) for part in wrapped[:_MAX_WRAPPERS])
 
 
 def belongs_to_job(value: Any) -> bool:
