@@ -259,7 +259,7 @@ def has_position(value: Any) -> bool:
 
 
 def reads_batches(iterator: Any, depth: int = _MAX_WRAPPERS) -> bool:
-    """Return whether an iterator is that of `fedcore.batches`, or wraps it as ``enumerate`` does."""
+    """Return whether an iterator is that of `fedcore.batches`, or a wrapper around it."""
     # The state is saved while the batches are being asked, or are waiting in `fedcore.sync`.
     has_frame = isinstance(iterator, GeneratorType)
     if has_frame and (iterator.gi_running or iterator.gi_code.co_qualname == _BATCHES):
