@@ -378,9 +378,12 @@ class _Scope(Holder):
         self._frame = frame
 
     def put(self, key: Any, value: Any) -> None:
-        self._variables[key] = value
-        # Before Python 3.13, a function's `f_locals` is only a copy.
-        if self._frame is not None and sys.version_info < (3, 13):
+        if self._frame is None:
+            self._variables[key] = value
+            return
+        self._frame.f_locals[key] = value
+        # Before Python 3.13, `f_locals` is a copy, which can be written back once for each read.
+        if sys.version_info < (3, 13):
             ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self._frame), 0)
 
 
