@@ -42,6 +42,20 @@ model = {{"w": np.zeros(1)}}
 for epoch in fedcore.epochs(2, model, samples=100):
     model["w"] += 1
 """
+SCRIPT_WITH_VARIABLES = """
+import os, pathlib, fedcore, numpy as np
+
+def main():
+    model, first, second = {"w": np.zeros(1)}, 1, 10
+    for epoch in fedcore.epochs(2, model, samples=100):
+        if epoch == 1 and not os.path.exists("killed"):
+            pathlib.Path("killed").touch()
+            os._exit(1)
+        first, second = first + 1, second + 10
+        model["w"][:] = first + second
+
+main()
+"""
 SCRIPT_WITH_VERSIONS = """
 from importlib.metadata import version
 import fedcore, numpy as np, pydantic
@@ -148,6 +162,19 @@ def check_analysis(installation):
     np.testing.assert_allclose(sorted(found), sorted(expected), rtol=1e-5)
 
 
+def check_restarted_script(installation):
+    """Each Python has its own bytecode, and its own way to set the variables of a function."""
+    project = installation.folder / "variables"
+    project.mkdir()
+    (project / "train.py").write_text(SCRIPT_WITH_VARIABLES)
+    spec = "{rounds: 2, workers: {replicas: 1}, task: {script: {path: train.py}}}"
+    header = "apiVersion: fedcore.dev/v1alpha1\nkind: FederatedJob\nmetadata: {name: variables}"
+    (project / "job.yaml").write_text(f"{header}\nspec: {spec}\n")
+    installation.run("fedcore", "run", project, "--run-dir", project / "run", "--no-report")
+    assert (project / "killed").exists()
+    assert load_file(project / "run/model.safetensors")["w"].tolist() == [33]
+
+
 @pytest.mark.parametrize(
     ("version", "pins"),
     [
@@ -161,6 +188,7 @@ def test_a_masked_job_and_an_analysis_succeed(version, pins, wheels, tmp_path):
     assert "Usage" in installation.run("fedcore", "--help")
     assert "Usage" in installation.run("kubectl-fedjob", "--help")
     check_masked_job(installation)
+    check_restarted_script(installation)
     if HAS_STUDIES:
         check_analysis(installation)
 

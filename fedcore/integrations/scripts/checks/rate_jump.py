@@ -32,10 +32,15 @@ class RateJumpCheck:
         self._first_attempt: tuple[list[float], float] | None = None
         """The rates of the state that was loaded last, and the rate that followed them."""
         self._has_loaded = False
+        self._follows_iterator = False
 
-    def after_resume(self) -> None:
-        """Have the next step's rate compared with the rates of the state that was restored."""
+    def after_resume(self, *, follows_iterator: bool) -> None:
+        """Have the next step's rate compared with the rates of the state that was restored.
+
+        If the code shows that it ``follows_iterator``, it is wrong however small its jump.
+        """
         self._is_resumed = True
+        self._follows_iterator = follows_iterator
 
     def has_jumped(self) -> bool:
         """Note the rate of a step. Return whether it is the first after a restore, and a jump."""
@@ -54,6 +59,8 @@ class RateJumpCheck:
         # A round that is repeated has to begin as it did before.
         if self._first_attempt is not None and self._first_attempt[0] == self._rates:
             return rate != self._first_attempt[1]
+        if self._follows_iterator:
+            return bool(self._rates)
         if len(self._rates) < 3:
             return False
         first, earlier, last = self._rates

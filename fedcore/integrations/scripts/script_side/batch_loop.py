@@ -117,7 +117,8 @@ class BatchLoop:
 
     def after_restore(self) -> None:
         """Note that the script has got the variables of another process, or earlier ones."""
-        self._rate_check.after_resume()
+        variables = self._loop.handover.variables
+        self._rate_check.after_resume(follows_iterator=variables.has_rate_from_iterator())
 
     def begin_epoch(self) -> None:
         """Forget the previous epoch."""

@@ -177,6 +177,11 @@ class OwnVariables:
         """Return whether a snapshot would have parameters, as of a teacher or a moving average."""
         return any("_parameters" in slot.holder[1:] for slot in self._find_changes())
 
+    def has_rate_from_iterator(self) -> bool:
+        """Return whether the code takes a rate from an iterator that it had before the loop."""
+        names = [Slot(address, None).name for address in self._watch.iterators]
+        return any(map(self._code.takes_rate_from, names))
+
     def list_iterators(self) -> list[str]:
         """Return the variables with iterators, which start over in a new process."""
         first = [Slot(address, None).name for address in self._watch.iterators]

@@ -23,6 +23,8 @@ _CLOCKS = (time.monotonic, time.perf_counter, time.process_time)
 _STARTS = [clock() for clock in _CLOCKS]
 _WALL_START = time.time()
 _READS_CLOCK = {"time", "monotonic", "perf_counter", "process_time", "default_timer", "now"}
+_RATE = '["lr"]'
+"""Stands for a learning rate among the names that a line assigns."""
 _OPENS_DESCRIPTOR = {"open", "fileno", "mkstemp", "pipe", "dup"}
 
 
@@ -39,8 +41,6 @@ class ScriptCode:
         self.functions: dict[tuple[str, str, int], CodeType] = {}
         """By module, qualified name, and the number of earlier functions with that name."""
         self.stored_attributes: set[str] = set()
-        self.sets_rate = False
-        """Whether it assigns something like ``group["lr"]``."""
         self.passes_samples = False
         """Whether it may call something with ``samples=``."""
         self._statements: list[tuple[set[str], set[str]]] = []
@@ -50,6 +50,16 @@ class ScriptCode:
             self.namespaces[name] = namespace
             self._read_module(name, code)
         self._clock_names = self._follow_names(_READS_CLOCK)
+
+    @property
+    def sets_rate(self) -> bool:
+        """Whether it assigns something like ``group["lr"]``."""
+        return any(_RATE in assigned for _, assigned in self._statements)
+
+    def takes_rate_from(self, iterator: str) -> bool:
+        """Return whether such a rate is computed from ``next`` of a variable."""
+        taken = [assigned for read, assigned in self._statements if {"next", iterator} <= read]
+        return _RATE in self._follow_names(set().union(*taken))
 
     def list_frames(self) -> list[FrameType]:
         """Return the script's frames that lead to this call, from the innermost."""
@@ -129,7 +139,7 @@ class ScriptCode:
         lines: dict[int | None, tuple[set[str], set[str], set[str]]] = defaultdict(
             lambda: (set(), set(), set())
         )
-        for step in instructions:
+        for previous, step in pairwise(instructions):  # the first one only resumes the frame
             read, attributes, assigned = lines[step.positions and step.positions.lineno]
             for verb, name in list_accesses(step):
                 (read if verb == "LOAD" else assigned).add(name)
@@ -138,18 +148,14 @@ class ScriptCode:
             if step.opname == "STORE_ATTR":
                 assigned.add(step.argval)
                 self.stored_attributes.add(step.argval)
+            # In `group["lr"] *= factor`, a COPY follows the key.
+            is_after_key = previous.opname == "LOAD_CONST" and previous.argval == "lr"
+            if is_after_key and step.opname in {"STORE_SUBSCR", "COPY"}:
+                assigned.add(_RATE)
         for read, attributes, assigned in lines.values():
             self._statements.append((read | attributes, assigned))
             if (attributes & _OPENS_DESCRIPTOR and "os" in read) or "fileno" in attributes:
                 self._descriptor_names |= assigned
-
-        # In `group["lr"] *= factor`, a COPY follows the key.
-        self.sets_rate |= any(
-            key.opname == "LOAD_CONST"
-            and key.argval == "lr"
-            and use.opname in {"STORE_SUBSCR", "COPY"}
-            for key, use in pairwise(instructions)
-        )
 
     def _follow_names(self, sources: set[str]) -> set[str]:
         """Return these names, and those that are assigned from them, also through others."""

@@ -104,7 +104,8 @@ class ObjectWatch:
         self._addresses[id(value)] = address
         holder = self._hold(value) if len(self.holders) < _MAX_OBJECTS else None
         if holder is None:
-            self.iterators += [address] if has_position(value) else []
+            if has_position(value) and not reads_batches(value):
+                self.iterators.append(address)
             return {}
         self.holders[address] = holder
         items = holder.first_items if isinstance(holder, Items) else []
