@@ -413,8 +413,11 @@ def check_clients(record, clients, final_model):
     assert all(len(values) == 1 for values in record.draws.values()), (
         f"other random numbers after a restart: {record.draws}"
     )
-    assert len(set().union(*record.draws.values())) == len(record.draws), (
-        f"the same random numbers twice: {record.draws}"
+    # Unless their seeds are secret, all tasks are created with the same one.
+    is_secret = any(client.job.parameters.get("secret") for client in clients.values())
+    purposes = {key if is_secret or key[0] != "create" else "create" for key in record.draws}
+    assert len(set().union(*record.draws.values())) == len(purposes), (
+        f"the same random numbers twice, or different ones for a split: {record.draws}"
     )
 
 
