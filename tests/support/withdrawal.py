@@ -123,6 +123,12 @@ def find_marked(federation):
     return marked
 
 
+def wait_for_lost_state(federation):
+    """Wait until the hospital pauses, because the withdrawal has deleted its script's state."""
+    log = federation.folder / f"{HOSPITAL}.log"
+    eventually(lambda: "its state of round 1 is gone" in log.read_text(), log=log)
+
+
 def withdraw_and_check(federation, *, after_crash):
     """Withdraw, and check that the copies of the row go, and that the records stay whole."""
     job = federation.at_hospital()

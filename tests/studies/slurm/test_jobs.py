@@ -166,8 +166,8 @@ def test_a_withdrawal_leaves_no_row_on_the_shared_disk(federate, slurm, after_cr
     federation.await_no_allocation()
 
     federation.approve_again()
-    federation.finish()
-    assert withdrawal.list_answered_rounds(federation) == [1, 2, 3]
+    withdrawal.wait_for_lost_state(federation)
+    assert withdrawal.list_answered_rounds(federation) == [1]
 
 
 def test_the_steward_is_asked_if_allocations_keep_ending_without_progress(held, slurm):

@@ -180,15 +180,15 @@ def federate(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.linux
-def test_a_crashed_site_keeps_no_row_and_trains_the_unanswered_round_once(federate):
+def test_a_crashed_site_keeps_no_row_and_does_not_train_without_its_state(federate):
     federation = federate(withdrawal.SCRIPT_JOB)
     withdrawal.hold_in_round_2(federation, HOSPITAL)
     assert [path for path in withdrawal.find_marked(federation) if "checkpoint" in path.name]
     withdrawal.withdraw_and_check(federation, after_crash=True)
 
     federation.approve_again()
-    federation.finish()
-    assert withdrawal.list_answered_rounds(federation) == [1, 2, 3]
+    withdrawal.wait_for_lost_state(federation)
+    assert withdrawal.list_answered_rounds(federation) == [1]
 
 
 @pytest.mark.slow
