@@ -10,6 +10,7 @@ spec:
       path: train.py               # the inner steps; it also runs alone: python train.py
       args: [--site, "{index}", --sites, 4, --steps, "{steps}"]
   aggregation:
+    weighting: equal               # a stream has no length
     serverOptimizer: nesterov      # the outer step
   workload:
     steps: 30                      # inner steps in a round; the paper takes 500
