@@ -20,6 +20,7 @@ JOB = {
     "task.script.path": "train.py",
     "task.script.args": ["--site", "{index}", "--sites", str(SITES), "--steps", "{steps}"],
     "aggregation.serverOptimizer": "nesterov",
+    "aggregation.weighting": "equal",
     "workload.steps": 4,
     "workers.replicas": SITES,
     "quorum.percent": 100,
