@@ -12,7 +12,7 @@ import filecmp
 import os
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore._util.files.checksums import checksum_file, load_checked
 from fedcore._util.files.sync import copy_atomically, link_or_copy, sync_directory, write_atomically
@@ -50,6 +50,14 @@ if TYPE_CHECKING:
 _HEADER_LENGTH_BYTES = 8
 """A safetensors file starts with the length of its header."""
 _PIECE_BYTES = 2**20
+
+
+class _HeaderChanges(NamedTuple):
+    """How the header of a published model differs from that of its checkpoint."""
+
+    metadata: Mapping[str, str]
+    """Further entries of ``__metadata__``."""
+    has_plain_names: bool
 
 
 def publish_newest_version(run_dir: Path) -> None:
@@ -190,10 +198,20 @@ def _find_best(run_dir: Path, summary: RunSummary) -> Path | None:
     return next((checkpoint for checkpoint in checkpoints if checkpoint.is_file()), None)
 
 
-def _describe_model(run_dir: Path) -> dict[str, str]:
-    """Return what a published model has in ``__metadata__``, beyond its checkpoint's entries."""
+def _describe_model(run_dir: Path) -> _HeaderChanges:
+    """Return how a run's published models differ from its checkpoints."""
     lineage = _describe_lineage(run_dir)
-    return {LINEAGE_KEY: lineage} if lineage else read_logged_values(run_dir).to_header()
+    metadata = {LINEAGE_KEY: lineage} if lineage else read_logged_values(run_dir).to_header()
+    # An older run keeps the names of its compiled parts, and so the bytes that it would have had.
+    return _HeaderChanges(metadata, has_plain_names=not _predates_format_4(run_dir))
+
+
+def _predates_format_4(run_dir: Path) -> bool:
+    """Return whether a run has begun in an earlier format. Each checkpoint knows that."""
+    for checkpoint in (run_dir / VERSIONS).glob("*.json"):
+        with suppress(FileNotFoundError, ValueError):  # pruned meanwhile, or damaged
+            return read_checkpoint_state(checkpoint).get("run_format") is None
+    return False
 
 
 def _describe_lineage(run_dir: Path) -> str:
@@ -224,11 +242,15 @@ def check_published(model: Path, summary: RunSummary) -> None:
     checkpoint = _find_best(run_dir, summary) if is_best else last
     if checkpoint is None or not checkpoint.is_file():
         return
+    # Whether its names are plain depends on the version of FedCore that has published it.
+    metadata = _describe_model(run_dir).metadata
+    variants = [_HeaderChanges(metadata, has_plain_names) for has_plain_names in (True, False)]
     if _has_request(checkpoint):
-        is_same = model.read_bytes() == _without_request(checkpoint, _describe_model(run_dir))
+        content = model.read_bytes()
+        is_same = any(content == _without_request(checkpoint, changes) for changes in variants)
     else:
         is_same = checksum_file(model) == checksum_file(checkpoint)
-        is_same = is_same or _has_metadata(model, checkpoint, _describe_model(run_dir))
+        is_same = is_same or any(_has_changes(model, checkpoint, changes) for changes in variants)
     if not is_same:
         raise ValueError(
             f"{model} is damaged, edited or from another run, or else its checkpoint {checkpoint} "
@@ -269,16 +291,16 @@ def _is_damaged(checkpoint: Path) -> bool:
         return True
 
 
-def _publish(checkpoint: Path, target: Path, metadata: Mapping[str, str]) -> None:
-    """Make a model available under another name, with more metadata and without a request."""
+def _publish(checkpoint: Path, target: Path, changes: _HeaderChanges) -> None:
+    """Make a model available under another name, with a changed header and without a request."""
     if _has_request(checkpoint):
-        write_atomically(target, _without_request(checkpoint, metadata))
+        write_atomically(target, _without_request(checkpoint, changes))
         return
-    if metadata or _has_compiled_names(checkpoint):
+    if changes.metadata or (changes.has_plain_names and _has_compiled_names(checkpoint)):
         # On a full disk, the checkpoint itself is better than none.
         with suppress(OSError, InvalidHeaderError):
-            if not _has_metadata(target, checkpoint, metadata):
-                write_atomically(target, _read_with_metadata(checkpoint, metadata))
+            if not _has_changes(target, checkpoint, changes):
+                write_atomically(target, _read_with_changes(checkpoint, changes))
             return
     if target.exists() and filecmp.cmp(checkpoint, target, shallow=False):
         return
@@ -288,33 +310,35 @@ def _publish(checkpoint: Path, target: Path, metadata: Mapping[str, str]) -> Non
         link_or_copy(checkpoint, target)
 
 
-def _has_metadata(model: Path, checkpoint: Path, metadata: Mapping[str, str]) -> bool:
-    """Return whether a file is a checkpoint's model with this metadata."""
+def _has_changes(model: Path, checkpoint: Path, changes: _HeaderChanges) -> bool:
+    """Return whether a file is a checkpoint's model with these changes."""
     try:
         with model.open("rb") as file:
-            pieces = _read_with_metadata(checkpoint, metadata)
+            pieces = _read_with_changes(checkpoint, changes)
             return all(file.read(len(piece)) == piece for piece in pieces) and not file.read(1)
     except (FileNotFoundError, InvalidHeaderError):
         return False
 
 
-def _read_with_metadata(checkpoint: Path, metadata: Mapping[str, str]) -> Iterator[bytes]:
+def _read_with_changes(checkpoint: Path, changes: _HeaderChanges) -> Iterator[bytes]:
     """Yield a checkpoint in pieces, with the header of a published model."""
     with checkpoint.open("rb") as file:
         prefix = file.read(PREFIX_BYTES)
         header = prefix + file.read(header_size(prefix) - PREFIX_BYTES)
-        yield _encode_header(Layout.from_header(header), metadata)
+        yield _encode_header(Layout.from_header(header), changes)
         while piece := file.read(_PIECE_BYTES):
             yield piece
 
 
-def _encode_header(layout: Layout, metadata: Mapping[str, str]) -> bytes:
-    return layout.renamed(plain_names(layout.names)).encode(metadata)
+def _encode_header(layout: Layout, changes: _HeaderChanges) -> bytes:
+    if changes.has_plain_names:
+        layout = layout.renamed(plain_names(layout.names))
+    return layout.encode(changes.metadata)
 
 
-def _without_request(checkpoint: Path, metadata: Mapping[str, str]) -> bytes:
+def _without_request(checkpoint: Path, changes: _HeaderChanges) -> bytes:
     model = model_file(WeightsFile(bytearray(checkpoint.read_bytes())))
-    return _encode_header(model.layout, metadata) + model.body[model.layout.header_bytes :]
+    return _encode_header(model.layout, changes) + model.body[model.layout.header_bytes :]
 
 
 def _has_request(checkpoint: Path) -> bool:

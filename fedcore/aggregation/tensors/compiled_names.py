@@ -1,7 +1,7 @@
 """``torch.compile`` puts ``_orig_mod.`` into the names of the tensors of what it wraps.
 
 Within a run, tensors keep the names that its task gives them. A published model has the plain
-ones, and a task gets its own again when it reads such a model.
+ones, unless its run has begun before format 4. A task gets its own again when it reads a model.
 """
 
 from __future__ import annotations
