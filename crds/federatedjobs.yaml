@@ -2185,7 +2185,7 @@ spec:
                     minimum: 0
                     maximum: 1000000000
                   caveats:
-                    description: Flaws of the result, such as workers whose data is missing from the model. If they do not all fit, the last one counts the others.
+                    description: Flaws of the result, such as workers whose data is missing from the model. If they do not all fit, the last one counts the others. Otherwise, remarks that only concern speed may follow, with the kinds frozen_base and rare_checkpoints.
                     type: array
                     maxItems: 16
                     items:

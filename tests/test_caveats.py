@@ -25,6 +25,7 @@ from fedcore.reporting.report_page import report_page
 from fedcore.reporting.views.final_message import final_lines
 from fedcore.reporting.views.live_state import LiveState
 from fedcore.reporting.write_report import read_history, read_summary
+from fedcore.runs.account import CAVEAT_BYTES, for_status
 from fedcore.runs.caveat_sentences import SENTENCES
 from fedcore.runs.caveats import describe_caveats
 from fedcore.runs.event_log import EventLog
@@ -150,9 +151,26 @@ def test_every_kind_reaches_every_reader_or_is_withheld_by_its_rule(kind, at_sit
 
 @pytest.mark.parametrize("kind", sorted(ON_SPEED))
 def test_what_only_costs_time_is_a_remark_on_speed(kind, tmp_path):
-    summary = read_summary(run(tmp_path, [kind]))
+    run_dir = run(tmp_path, [kind])
+    summary = read_summary(run_dir)
     assert not describe_caveats(summary)
-    assert "worker-1" in " ".join(describe_speed(summary))
+    [sentence] = [sentence for sentence in describe_speed(summary) if "worker-1" in sentence]
+
+    cluster = Run().train()
+    status = cluster.end(**json.loads(read_termination_message(run_dir)))
+    assert sentence.lower() in " ".join(cluster.why().lower().split())
+    assert "worker-1" not in status.message
+    from_status = summarize_status(take_snapshot(cluster.cluster.job), cluster.cluster.now)
+    assert not describe_caveats(from_status)
+
+
+def test_a_remark_on_speed_takes_no_room_from_a_caveat_in_the_status(tmp_path):
+    summary = read_summary(run(tmp_path, [CaveatKind.FROZEN_BASE, CaveatKind.SAVED_LOCAL]))
+    seen = {
+        tuple(entry.kind for entry in for_status(summary, caveat_bytes=room).caveats)
+        for room in range(0, CAVEAT_BYTES, 10)
+    }
+    assert seen == {("more",), ("saved_local",), ("saved_local", "frozen_base")}
 
 
 def test_every_kind_has_a_sentence():

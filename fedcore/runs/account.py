@@ -7,6 +7,7 @@ import re
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count
+from fedcore.runs.caveat_sentences import describe_worker_caveats
 from fedcore.runs.caveats import SITES, list_caveats
 from fedcore.spec.status import (
     MAX_CAVEATS,
@@ -55,7 +56,10 @@ def _worker_versions(summary: RunSummary) -> tuple[str, ...]:
 
 
 def _first_caveats(summary: RunSummary, max_bytes: int) -> tuple[CaveatStatus, ...]:
-    """Return as many caveats as fit, followed by the number of the others."""
+    """Return as many caveats as fit, followed by the number of the others.
+
+    Remarks on speed get the room that is left if all caveats fit.
+    """
     # Leave out those about sites. The status has fields for them, which stay current after the end.
     caveats = [
         CaveatStatus(kind=kind, message=sentence[:MISSING_CHARS])
@@ -66,7 +70,7 @@ def _first_caveats(summary: RunSummary, max_bytes: int) -> tuple[CaveatStatus, .
     # Reserve bytes and one entry for the last line, which counts the caveats that are left out.
     free_bytes = max_bytes - _REMAINDER_BYTES
     for caveat in caveats[: MAX_CAVEATS - 1]:
-        free_bytes -= len(json.dumps(caveat.to_api()) + ", ")
+        free_bytes -= _measure(caveat)
         if free_bytes < 0:
             break
         shown.append(caveat)
@@ -74,8 +78,19 @@ def _first_caveats(summary: RunSummary, max_bytes: int) -> tuple[CaveatStatus, .
     left_out = len(caveats) - len(shown)
     if left_out:
         message = f"see the report for {count(left_out, 'more caveat')}"
-        shown.append(CaveatStatus(kind="more", message=message))
+        return (*shown, CaveatStatus(kind="more", message=message))
+
+    for kind, sentence in describe_worker_caveats(summary.speed_remarks):
+        remark = CaveatStatus(kind=kind, message=sentence[:MISSING_CHARS])
+        free_bytes -= _measure(remark)
+        if free_bytes >= 0 and len(shown) < MAX_CAVEATS:
+            shown.append(remark)
     return tuple(shown)
+
+
+def _measure(caveat: CaveatStatus) -> int:
+    """Return the bytes that an entry adds to the list, as JSON."""
+    return len(json.dumps(caveat.to_api()) + ", ")
 
 
 def _degradation_status(summary: RunSummary) -> DegradationStatus | None:

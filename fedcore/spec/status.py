@@ -12,6 +12,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from pydantic.alias_generators import to_camel
 
 from fedcore._util.text import join_names
+from fedcore.protocol.caveats import ON_SPEED
 from fedcore.spec.indexes import parse_indexes
 from fedcore.spec.times import Time  # noqa: TC001 - pydantic reads the annotations
 
@@ -227,6 +228,11 @@ class CaveatStatus(StatusModel):
     message: Annotated[str, Field(max_length=MISSING_CHARS)]
     """What has happened, and what to do."""
 
+    @property
+    def is_on_speed(self) -> bool:
+        """Whether it is no flaw, but only costs time."""
+        return self.kind in ON_SPEED
+
 
 class SummaryStatus(StatusModel):
     """The coordinator's own account of the run."""
@@ -235,7 +241,8 @@ class SummaryStatus(StatusModel):
     """Number of completed rounds."""
     caveats: tuple[CaveatStatus, ...] = Field((), max_length=MAX_CAVEATS)
     """Flaws of the result, such as workers whose data is missing from the model. If they do not all
-    fit, the last one counts the others."""
+    fit, the last one counts the others. Otherwise, remarks that only concern speed may follow, with
+    the kinds frozen_base and rare_checkpoints."""
     degradation: DegradationStatus | None = None
     """Set if the model has ended far worse than it began."""
     resumption: Resumption | None = None

@@ -83,6 +83,7 @@ def explain(snapshot: Snapshot, now: datetime, command: CommandMaker) -> list[Re
         _versions(status),
         _deadline(status, now),
         *snapshot.caveats,
+        *map(upper_first, snapshot.speed_remarks),
         *_results(snapshot, now, command),
         _deletion(snapshot, now),
     ]

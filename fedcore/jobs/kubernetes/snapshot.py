@@ -104,7 +104,14 @@ class Snapshot:
         """The coordinator's sentences about the flaws of the result."""
         if self.status.summary is None:
             return []
-        return [caveat.message for caveat in self.status.summary.caveats]
+        return [caveat.message for caveat in self.status.summary.caveats if not caveat.is_on_speed]
+
+    @property
+    def speed_remarks(self) -> list[str]:
+        """Its sentences about what workers have noticed that only costs time."""
+        if self.status.summary is None:
+            return []
+        return [caveat.message for caveat in self.status.summary.caveats if caveat.is_on_speed]
 
     @cached_property
     def attempts(self) -> dict[int | None, int]:

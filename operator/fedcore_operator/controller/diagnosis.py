@@ -129,7 +129,8 @@ def _main_reason(status: Status, blockers: list[JobProblem]) -> tuple[str, str]:
     if end is not None:
         sentences = [end.message]
         if status.summary is not None and is_true(status, ConditionType.COMPLETE):
-            sentences += [caveat.message for caveat in status.summary.caveats]
+            caveats = status.summary.caveats
+            sentences += [caveat.message for caveat in caveats if not caveat.is_on_speed]
         return end.reason, "; ".join(sentences)
     if blockers:
         return blockers[0].reason, blockers[0].detail
