@@ -143,7 +143,7 @@ class Coordinator:
             fetching.cancel()
             return False
         with self._writing_run_directory():
-            opener.origin = fetching.result()
+            opener.copied = fetching.result()
         return True
 
     async def _open_and_serve(self, open_run: Callable[[Trackers], OpenedRun]) -> int | None:

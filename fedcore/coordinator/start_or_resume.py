@@ -24,6 +24,7 @@ from fedcore.coordinator.storage.spool import Spool
 from fedcore.coordinator.strategy import StrategyAggregator, StrategyProcess
 from fedcore.engine.inputs_and_effects import JobEnd
 from fedcore.engine.saved_state import EngineState
+from fedcore.protocol.agreed_values import AgreedValues
 from fedcore.protocol.auth.tokens import read_or_create_seed
 from fedcore.protocol.events import (
     CodeChanged,
@@ -32,10 +33,12 @@ from fedcore.protocol.events import (
     RolledBack,
     RunStarted,
     SpecChanged,
+    ValuesAgreed,
 )
 from fedcore.protocol.lineage import Lineage
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import EVENTS, LEDGER, RESULTS, SPOOL, START_MODEL, STATE
+from fedcore.protocol.start_model import CopiedModel
 from fedcore.runs.agreed_values import read_agreed_values
 from fedcore.runs.continuation import RunMismatchError, check_same_job, check_same_run, reopen_run
 from fedcore.runs.event_log import EventLog
@@ -56,8 +59,6 @@ if TYPE_CHECKING:
     from fedcore.coordinator.storage.lost_work import Recovery
     from fedcore.coordinator.storage.spool import Upload
     from fedcore.engine.engine import Engine
-    from fedcore.protocol.agreed_values import AgreedValues
-    from fedcore.protocol.start_model import ModelOrigin
     from fedcore.runs.trackers import Trackers
     from fedcore.spec import FederatedJob
 
@@ -93,7 +94,7 @@ class RunOpener:
 
     Attributes
     ----------
-    origin : ModelOrigin or None
+    copied : CopiedModel
         Where the run directory's copy of the initial model is from. Set it before `open`.
     """
 
@@ -111,7 +112,7 @@ class RunOpener:
         self._storage = storage
         self._continuations = storage.earlier_continuations + job_input.continuations
         """How many times supervisors have asked to continue the run after it had ended."""
-        self.origin: ModelOrigin | None = None
+        self.copied = CopiedModel()
 
     # -- a run that has ended ----------------------------------------------------------------------
 
@@ -301,15 +302,17 @@ class RunOpener:
         sha256 = task.initial_weights_sha256
         if task.copies_start_model:
             path = self._run_dir / START_MODEL
-        if self.origin is not None:
-            sha256 = self.origin.sha256
+        if self.copied.origin is not None:
+            sha256 = self.copied.origin.sha256
         return open_initial(path, self._run_dir / SPOOL, sha256)
 
     def _find_start_values(self, initial: Upload) -> AgreedValues:
         """Return the agreed values that the start file was trained with."""
-        location = self._input.start_model
-        source = self._job.spec.task.initial_weights if location is None else location.path
-        return read_agreed_values(self._options.job.parent / (source or ""), initial.checked.layout)
+        path = self._job.spec.task.start_path
+        layout = initial.checked.layout
+        if path is not None:
+            return read_agreed_values(self._options.job.parent / path, layout)
+        return self.copied.withheld or AgreedValues.of_header(layout.agreed)
 
     def _find_lineage(self, past: RunState, initial: Upload | None) -> Lineage:
         """Return the private runs before this one. A resumed run does not read its start file."""
@@ -337,8 +340,11 @@ class RunOpener:
             "evaluators": spec.workers.evaluators or None,
             "code": self._input.code,
             "requested_metrics": spec.requested_metrics or None,
-            "started_from": self.origin,
+            "started_from": self.copied.origin,
         }
+        # A run that has started may never get them again, so they come first.
+        if self.copied.withheld is not None:
+            event_log.append(ValuesAgreed(agreed=self.copied.withheld))
         event_log.append(RunStarted.model_validate(fields))
 
     def _log_resume(

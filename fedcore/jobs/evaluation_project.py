@@ -16,8 +16,9 @@ from fedcore.jobs.errors import JobError
 from fedcore.jobs.local.launch import read_project_folder
 from fedcore.jobs.local.runs import find_model, find_or_copy_run
 from fedcore.jobs.preparation import find_data_files
-from fedcore.protocol.run_files import HUB_ARCHIVE, JOB, MODEL
+from fedcore.protocol.run_files import BEST_MODEL, HUB_ARCHIVE, JOB, MODEL
 from fedcore.protocol.strategy import FLOWER_ENTRYPOINTS
+from fedcore.runs.agreed_values import read_logged_values
 from fedcore.runs.stored_job import load_stored_job
 from fedcore.shipping.archive import unpack
 from fedcore.shipping.errors import ProjectError
@@ -52,9 +53,22 @@ class EvaluationProject(NamedTuple):
     trained_run: Path
 
 
+class TargetCluster(NamedTuple):
+    """The cluster on which an evaluation will run."""
+
+    trained_job: str | None
+    """The name of its job that has trained the model. None if it has no such job."""
+
+
 @contextmanager
 def evaluation_project(
-    run: str, project: Path | None, messenger: Messenger, *, best: bool, sites: Sequence[str] = ()
+    run: str,
+    project: Path | None,
+    messenger: Messenger,
+    *,
+    best: bool,
+    sites: Sequence[str] = (),
+    cluster: TargetCluster | None = None,
 ) -> Iterator[EvaluationProject]:
     """Yield a temporary project.
 
@@ -70,8 +84,10 @@ def evaluation_project(
     best : bool
         Evaluate the best model instead of the last.
     sites : sequence of str
-        The sites that will evaluate. If there are any, code and model are copied to the job file's
-        folder.
+        The sites that will evaluate. If there are any, the code is copied to the job file's folder.
+        So is the model, unless its agreed values are only in its run directory.
+    cluster : TargetCluster, optional
+        Without it, sites are asked through a hub.
 
     Raises
     ------
@@ -85,8 +101,8 @@ def evaluation_project(
             run_dir = find_or_copy_run(run, messenger)
             model = find_model(run_dir, best=best)
             job = load_stored_job(run_dir)
-            model_path = MODEL if ships else str(model.absolute())
-            data = evaluation_job(job, model_path, hash_file(model), ships=ships)
+            source = _choose_source(model, cluster, messenger) if ships else str(model.absolute())
+            data = evaluation_job(job, source, hash_file(model), ships=ships)
             warnings = []
             if ships or job.spec.needs_studies:
                 extension = require_extension("an evaluation at sites, or of a study's job,")
@@ -102,12 +118,30 @@ def evaluation_project(
             if code != folder:
                 _copy_code(code, folder)
                 (folder / STUDY_FILE).unlink(missing_ok=True)  # the job has its study already
+            (folder / MODEL).unlink(missing_ok=True)  # the code's own would go to the sites
             # A regression has its coefficients in the job's parameters instead.
-            if "initialWeights" in data["spec"]["task"]:
+            if data["spec"]["task"].get("initialWeights") == MODEL:
                 shutil.copyfile(model, folder / MODEL)
             code = folder
         (folder / JOB).write_text(dump_yaml(data), "utf-8")
         yield EvaluationProject(folder / JOB, code, run_dir)
+
+
+def _choose_source(model: Path, cluster: TargetCluster | None, messenger: Messenger) -> str:
+    """Return ``task.initialWeights`` for an evaluation at sites. `MODEL` stands for a copy."""
+    if not read_logged_values(model.parent).is_withheld:
+        return MODEL
+    # The coordinator needs hashes that must not be in the folder, since that goes to the sites.
+    if cluster is None:
+        return str(model.absolute())
+    if cluster.trained_job is not None:
+        return f"job:{cluster.trained_job}" + ("/best" if model.name == BEST_MODEL else "")
+    messenger.say(
+        "warning: the sites' classes are not compared with the model's, because only "
+        f"{model.parent} has their hashes; if a job of this cluster has trained the model, name "
+        "that job instead"
+    )
+    return MODEL
 
 
 def evaluation_job(job: FederatedJob, model: str, sha256: str, *, ships: bool) -> dict[str, Any]:

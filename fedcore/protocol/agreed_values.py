@@ -34,6 +34,11 @@ class AgreedValues(BaseModel):
     is_in_model: bool = True
     """Whether the model's file gets them. Models are passed around, and a hash confirms a guess."""
 
+    @property
+    def is_withheld(self) -> bool:
+        """Whether there are hashes that only a run directory has."""
+        return bool(self.hashes) and not self.is_in_model
+
     @classmethod
     def of_worker(cls, fingerprint: str, values: Mapping[str, str] | None) -> Self:
         """Read a registration. A worker without ``values`` has not released even its hashes."""

@@ -878,7 +878,10 @@ class WorkerAdvised(Event):
 
 
 class ValuesAgreed(Event):
-    """The model is being trained with these classes and other agreed values. The last one holds."""
+    """The model is being trained with these classes and other agreed values. The last one holds.
+
+    Before ``run_started``, they are those of the earlier job from whose model the run starts.
+    """
 
     event: Literal["values_agreed"] = "values_agreed"
     agreed: AgreedValues

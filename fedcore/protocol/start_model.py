@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING, NamedTuple
+
 from pydantic import BaseModel, ConfigDict
+
+if TYPE_CHECKING:
+    from fedcore.protocol.agreed_values import AgreedValues
 
 
 class ModelLocation(BaseModel):
@@ -34,3 +39,12 @@ class ModelOrigin(BaseModel):
     uid: str
     """UID of that job, or ID of that run."""
     sha256: str
+
+
+class CopiedModel(NamedTuple):
+    """What is known about a run's copy of the model, beyond its file."""
+
+    origin: ModelOrigin | None = None
+    """None if there is no copy, or if the run's log has lost this."""
+    withheld: AgreedValues | None = None
+    """The earlier job's agreed values, if the file lacks them."""

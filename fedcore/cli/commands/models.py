@@ -165,7 +165,7 @@ def _evaluate_at_sites(
 ) -> int:
     """Ask sites to evaluate a finished job's model, and return the exit code."""
     from fedcore.cli.job_output import print_detached, watch_job
-    from fedcore.jobs.evaluation_project import evaluation_project
+    from fedcore.jobs.evaluation_project import TargetCluster, evaluation_project
     from fedcore.jobs.interface import RunRequest
     from fedcore.jobs.local.runs import is_run_location
     from fedcore.jobs.messenger import TerminalMessenger
@@ -175,10 +175,18 @@ def _evaluate_at_sites(
     context.obj["on"] = context.obj["on"] or "hub"
     with open_backend(context) as backend:
         # Only the backend finds the jobs of a cluster, or of a hub in another directory.
-        is_elsewhere = context.obj["on"] == "kubernetes" or context.obj["hub_dir"]
-        if is_elsewhere and not is_run_location(finished):
-            finished = str(backend.find(finished).files())
-        with evaluation_project(finished, project, messenger, best=best, sites=sites) as evaluation:
+        is_on_cluster = context.obj["on"] == "kubernetes"
+        trained_job = None
+        if (is_on_cluster or context.obj["hub_dir"]) and not is_run_location(finished):
+            trained = backend.find(finished)
+            # The claim of a deleted job can still be read, but no job can start from it.
+            if is_on_cluster and any(job.name == trained.name for job in backend.jobs()):
+                trained_job = trained.name
+            finished = str(trained.files())
+        cluster = TargetCluster(trained_job) if is_on_cluster else None
+        with evaluation_project(
+            finished, project, messenger, best=best, sites=sites, cluster=cluster
+        ) as evaluation:
             has_name = "metadata.name" in dict(overrides)
             request = RunRequest(
                 evaluation.file, overrides, sites, may_rename=not has_name, upload_data=upload_data

@@ -11,27 +11,31 @@ from fedcore._util.process.log import log_event
 from fedcore.coordinator.errors import StartupError
 from fedcore.coordinator.start_model.copy import FIELD, write_copy
 from fedcore.coordinator.start_model.receiver import receive_model
-from fedcore.protocol.run_files import START_MODEL, VERSIONS
-from fedcore.protocol.start_model import ModelLocation, ModelOrigin
+from fedcore.protocol.run_files import EVENTS, START_MODEL, VERSIONS
+from fedcore.protocol.start_model import CopiedModel, ModelLocation, ModelOrigin
+from fedcore.runs.agreed_values import (
+    find_withheld_values,
+    read_inherited_values,
+    read_logged_values,
+)
 from fedcore.runs.event_reader import read_origin
 from fedcore.spec.model_source import is_url
 
 if TYPE_CHECKING:
     import ssl
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Iterable, Iterator
 
     from fedcore.coordinator.config import CoordinatorOptions
     from fedcore.coordinator.job_file import JobInput
+    from fedcore.protocol.agreed_values import AgreedValues
 
 _PIECE_BYTES = 8 * 2**20
 
 
 async def fetch_start_model(
     options: CoordinatorOptions, job_input: JobInput, tls: ssl.SSLContext | None
-) -> ModelOrigin | None:
+) -> CopiedModel:
     """Copy the model that the job names by a URL or by a job, unless the run does not need it.
-
-    Return where the run's model is from. That is None only for a run whose log has lost it.
 
     Raises
     ------
@@ -47,8 +51,11 @@ async def fetch_start_model(
     assert source is not None
     copy = options.run_dir / START_MODEL
     logged = read_origin(options.run_dir)
+    known = CopiedModel(logged, read_inherited_values(options.run_dir))
     if any((options.run_dir / VERSIONS).glob("*.json")):  # the run goes on from a checkpoint
-        return logged
+        return known
+    if logged is not None and copy.is_file() and hash_file(copy) == logged.sha256:
+        return known
 
     location = job_input.start_model or ModelLocation(url=source if is_url(source) else "")
     # Once a digest is known, no other model is taken, whatever the source has by now.
@@ -56,11 +63,12 @@ async def fetch_start_model(
         sha256 = logged.sha256
     else:
         sha256 = task.initial_weights_sha256 or location.sha256
-    has_copy = copy.is_file() and hash_file(copy) == sha256
-    if not has_copy:
-        log_event("copying_start_model", source=source, job=location.job or None)
-        sha256 = await _copy(location, sha256, options, job_input, tls)
-    return logged or ModelOrigin(source=source, job=location.job, uid=location.uid, sha256=sha256)
+    log_event("copying_start_model", source=source, job=location.job or None)
+    sha256, withheld = await _copy(location, sha256, options, job_input, tls)
+    if logged is not None:
+        return known
+    origin = ModelOrigin(source=source, job=location.job, uid=location.uid, sha256=sha256)
+    return CopiedModel(origin, withheld)
 
 
 async def _copy(
@@ -69,16 +77,21 @@ async def _copy(
     options: CoordinatorOptions,
     job_input: JobInput,
     tls: ssl.SSLContext | None,
-) -> str:
-    """Copy the model from where it is, and return its SHA-256."""
+) -> tuple[str, AgreedValues | None]:
+    """Copy the model from where it is. Return its SHA-256, and an earlier job's withheld values."""
     copy = options.run_dir / START_MODEL
     if location.url:
-        return await write_copy(_read_object(location.url, options, job_input), copy, sha256)
+        sha256 = await write_copy(_read_object(location.url, options, job_input), copy, sha256)
+        # A URL may grant access to this one object alone.
+        if not location.job:
+            return sha256, None
+        return sha256, await _read_values_beside(location.url, options)
     if location.path:
-        return await write_copy(_read_file(Path(location.path)), copy, sha256)
+        sha256 = await write_copy(_read_file(Path(location.path)), copy, sha256)
+        values = read_logged_values(Path(location.path).parent)
+        return sha256, values if values.is_withheld else None
     if location.port is not None:
-        await receive_model(options.host, location.port, tls, copy, sha256)
-        return sha256
+        return sha256, await receive_model(options.host, location.port, tls, copy, sha256)
     if sha256 and read_origin(options.run_dir) is not None:
         raise StartupError(
             f"{FIELD}: {copy} is missing or damaged; restore it from a backup, or start a new job"
@@ -114,3 +127,26 @@ async def _read_object(
             yield piece
     finally:
         bucket.stop_retrying()
+
+
+async def _read_values_beside(url: str, options: CoordinatorOptions) -> AgreedValues | None:
+    """Return the withheld values in the event log that a job has published beside its model."""
+    from fedcore.runs.object_storage.bucket import Bucket  # needs an extra
+
+    bucket = Bucket(url.rpartition("/")[0], options.bucket_retry_seconds)
+    try:
+        if await asyncio.to_thread(bucket.tag, EVENTS) is None:
+            return None
+        lines = _split_lines(bucket.read_pieces(EVENTS, _PIECE_BYTES))
+        return await asyncio.to_thread(find_withheld_values, lines)
+    finally:
+        bucket.stop_retrying()
+
+
+def _split_lines(pieces: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the complete lines of a file, given its pieces."""
+    unfinished = b""
+    for piece in pieces:
+        *lines, unfinished = (unfinished + piece).split(b"\n")
+        for line in lines:
+            yield line + b"\n"

@@ -1,7 +1,8 @@
 """Receive the model of an earlier job from the pod that reads its volume.
 
 The pod sends the file with ``PUT /SHA256``, or says with ``POST /SHA256`` why it cannot. It needs
-no token: only those who may read the job know the digest, and no other content is accepted.
+no token: only those who may read the job know the digest, and no other model is accepted. Any
+withheld values come before the file, with ``PUT /SHA256/agreed``.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from fedcore.coordinator.errors import StartupError
 from fedcore.coordinator.start_model.copy import FIELD, write_copy
 from fedcore.http_server.bodies import RequestBody, send_response
 from fedcore.http_server.server import HttpServer
+from fedcore.protocol.agreed_values import AgreedValues
 
 if TYPE_CHECKING:
     import ssl
@@ -24,12 +26,14 @@ if TYPE_CHECKING:
 _WAIT_SECONDS = 1800
 """The pod may need a new node, and the volume has to be attached to it."""
 _PROBLEM_BYTES = 4096
+_VALUES_BYTES = 8 * 2**20
+"""Several times as much as a worker can register with."""
 
 
 async def receive_model(
     host: str, port: int, tls: ssl.SSLContext | None, target: Path, sha256: str
-) -> None:
-    """Listen until the file with this digest has arrived at ``target``.
+) -> AgreedValues | None:
+    """Listen until the file with this digest has arrived at ``target``; return its withheld values.
 
     Raises
     ------
@@ -41,6 +45,7 @@ async def receive_model(
     # None stands for success. An upload that breaks off has no outcome, and the sender repeats it.
     outcomes: asyncio.Queue[Exception | None] = asyncio.Queue()
     writing = asyncio.Lock()
+    values: AgreedValues | None = None
 
     async def finish(request: web.Request, outcome: Exception | None) -> web.StreamResponse:
         try:
@@ -56,12 +61,26 @@ async def receive_model(
             return await finish(request, error)
         return await finish(request, None)
 
+    async def take_values(request: web.Request) -> web.StreamResponse:
+        nonlocal values
+        body = await RequestBody(request).read_all(_VALUES_BYTES)
+        try:
+            values = AgreedValues.model_validate_json(body)
+        except ValueError:
+            problem = "the earlier job's agreed values have arrived damaged; start a new job"
+            return await finish(request, StartupError(f"{FIELD}: {problem}"))
+        return await send_response(request, b"", "text/plain")
+
     async def take_problem(request: web.Request) -> web.StreamResponse:
         body = await RequestBody(request).read_all(_PROBLEM_BYTES)
         problem = one_line(body.decode(errors="replace"))
         return await finish(request, StartupError(f"{FIELD}: {problem}"))
 
-    routes = [web.put(f"/{sha256}", take_file), web.post(f"/{sha256}", take_problem)]
+    routes = [
+        web.put(f"/{sha256}", take_file),
+        web.put(f"/{sha256}/agreed", take_values),
+        web.post(f"/{sha256}", take_problem),
+    ]
     server = HttpServer(host, port, routes, tls=tls)
     await server.start()
     try:
@@ -75,3 +94,4 @@ async def receive_model(
         await server.close()
     if failure is not None:
         raise failure
+    return values

@@ -12,14 +12,18 @@ import os
 import ssl
 import sys
 import time
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
 from fedcore._util.files.guarded_path import GuardedPath
+from fedcore.protocol.run_files import EVENTS
+from fedcore.runs.agreed_values import find_withheld_values
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+    from fedcore.protocol.agreed_values import AgreedValues
 
 _RETRY_SECONDS = 1.0
 _TIMEOUT_SECONDS = 120
@@ -54,22 +58,41 @@ def _send(options: argparse.Namespace) -> None:
     path = GuardedPath(options.volume)
     for name in options.file.split("/"):
         path /= name
-    try:
-        file = path.open("rb")
-    except OSError as error:
-        problem = f"cannot read {options.file} on the earlier job's volume: {error.strerror}"
-        body = problem.encode()
-        _request(options, "POST", body, len(body))
-        return
-    with file:
+    with ExitStack() as stack:
+        try:
+            file = stack.enter_context(path.open("rb"))
+            path = path.parent / EVENTS
+            values = _read_withheld_values(path)
+        except OSError as error:
+            name = "/".join(path.names)
+            body = f"cannot read {name} on the earlier job's volume: {error.strerror}".encode()
+            _request(options, "POST", body, len(body))
+            return
+        # The model comes last, because it ends the coordinator's wait.
+        if values is not None:
+            body = values.model_dump_json().encode()
+            _request(options, "PUT", body, len(body), "/agreed")
         _request(options, "PUT", file, os.fstat(file.fileno()).st_size)
 
 
+def _read_withheld_values(log: GuardedPath) -> AgreedValues | None:
+    try:
+        with log.open("rb") as lines:
+            return find_withheld_values(lines)
+    except FileNotFoundError:
+        return None
+
+
 def _request(
-    options: argparse.Namespace, method: str, body: bytes | BinaryIO, size_bytes: int
+    options: argparse.Namespace,
+    method: str,
+    body: bytes | BinaryIO,
+    size_bytes: int,
+    subpath: str = "",
 ) -> None:
+    target = f"/{options.sha256}{subpath}"
     with closing(_connect(options)) as connection:
-        connection.request(method, f"/{options.sha256}", body, {"Content-Length": str(size_bytes)})
+        connection.request(method, target, body, {"Content-Length": str(size_bytes)})
         status = connection.getresponse().status
     if status != http.HTTPStatus.OK:
         raise http.client.HTTPException(f"its answer is {status}")

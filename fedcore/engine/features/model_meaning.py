@@ -68,8 +68,14 @@ class ModelMeaning(Feature):
 
     def on_accept(self, worker: Worker, kind: OrderKind, content: ReportContent) -> None:  # noqa: ARG002 - as above
         """Make the workers' values those of the model, which they have now trained."""
+        if kind is not OrderKind.TRAIN:
+            return
         # Values may come from the records, of which a private job keeps nothing without noise.
-        if kind is not OrderKind.TRAIN or self._is_private or not self._has_news:
+        keeps_values = bool(self._of_workers) and not self._is_private
+        # The log may have the values of the start model, which must not pass for the new model's.
+        if not keeps_values and self.state.version == 0 and self._of_model.is_withheld:
+            self._adopt(AgreedValues(is_in_model=False))
+        if not keeps_values or not self._has_news:
             return
         self._has_news = False
         workers = self._of_workers.values()

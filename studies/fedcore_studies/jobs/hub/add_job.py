@@ -21,7 +21,9 @@ from fedcore.jobs.preparation import (
     raise_problems,
     refusing_project,
 )
-from fedcore.protocol.run_files import EVENTS, JOB, SPOOL
+from fedcore.protocol.events import ValuesAgreed
+from fedcore.protocol.run_files import EVENTS, JOB, MODEL, SPOOL
+from fedcore.runs.agreed_values import read_agreed_values
 from fedcore.runs.formats.migration import migrate_run
 from fedcore.shipping.errors import ProjectError
 from fedcore.spec.loading import dump_job
@@ -39,6 +41,8 @@ if TYPE_CHECKING:
     from fedcore_studies.federation.hub.directory import Federation, HubDirectory
 
 _START = "initial.safetensors"
+_START_RUN = "initial"
+"""The folder for a start model with withheld values. It has those parts of the model's run."""
 
 
 def add_job(hub: HubDirectory, request: RunRequest, messenger: Messenger) -> HubJob:
@@ -139,15 +143,24 @@ def _copy_start_weights(project: PreparedProject, job: HubJob) -> None:
 
     source = project.file.parent / task.initial_weights
     try:
-        opened = open_initial(source, job.path / SPOOL, task.initial_weights_sha256).file
+        opened = open_initial(source, job.path / SPOOL, task.initial_weights_sha256)
     except StartupError as error:
         raise ProjectError(str(error)) from None
-    assert isinstance(opened, SpoolFile)
-    os.close(opened.descriptor)
-    copy_atomically(source, job.path / _START)
+    assert isinstance(opened.file, SpoolFile)
+    os.close(opened.file.descriptor)
+
+    name = _START
+    values = read_agreed_values(source, opened.checked.layout)
+    # The coordinator finds such values as it would in the model's own run directory.
+    if values.is_withheld:
+        name = f"{_START_RUN}/{MODEL}"
+        (job.path / _START_RUN).mkdir()
+        migrate_run(job.path / _START_RUN)  # states its format
+        write_atomically(job.path / _START_RUN / EVENTS, ValuesAgreed(agreed=values).to_line())
+    copy_atomically(source, job.path / name)
     project.draft.data["spec"]["task"] |= {
-        "initialWeights": _START,
-        "initialWeightsSha256": task.initial_weights_sha256 or hash_file(job.path / _START),
+        "initialWeights": name,
+        "initialWeightsSha256": task.initial_weights_sha256 or hash_file(job.path / name),
     }
 
 
