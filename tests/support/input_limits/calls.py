@@ -7,10 +7,11 @@ from contextlib import ExitStack, suppress
 
 from fedcore.coordinator.server.limits import Limits
 from fedcore.http_server import limits as http_limits
-from fedcore.protocol import messages, xmlrpc
+from fedcore.protocol import agreed_values, messages, settings_files, xmlrpc
+from fedcore.tasks.labels import Stored, find_labels
 
 from ..limits import HANG_SECONDS  # noqa: TID252 - benchmarks import this package by another name
-from .cases import Case, FunctionCall, Limit, Repeated
+from .cases import Case, FunctionCall, Limit, Repeated, call_with_size, read_size
 from .servers import (
     FILLER,
     CoordinatorServer,
@@ -120,6 +121,26 @@ def _long_tag(server, size):
 
 def _many_samples(server, samples):
     return str(server.call("fedcore.register", server.hello(str(samples))))
+
+
+def _many_settings_files(server, files):
+    settings = dict.fromkeys(map(str, range(files)), "")
+    return str(server.call("fedcore.register", server.hello() | {"settings": settings}))
+
+
+def _long_agreed_value(server, chars):
+    hello = server.hello() | {"agreed": {"classes": FILLER}}
+    return str(server.post(repeat_in_call("fedcore.register", [hello], b"x", chars)))
+
+
+def _store_long_value(folder):
+    quotes = 2
+    find_labels([], {"words": Stored("x" * (read_size(folder) - quotes))})
+
+
+def _long_position(server, counts):
+    report = {"base": "", "samples": 1, "position": [0] * counts}
+    return str(server.call("fedcore.submit", server.register(), 0, report))
 
 
 def _slow_head(server, missing_bytes):
@@ -262,6 +283,41 @@ LIMITS = {
     "Samples of a worker": Limit(
         messages.MAX_SAMPLES,
         (coordinator_case("register", _many_samples, "less than or equal to 536870911"),),
+    ),
+    "Settings files of a worker": Limit(
+        settings_files.MAX_SETTINGS_FILES,
+        (
+            coordinator_case(
+                "register", _many_settings_files, "at most 64 items", ONLY_SUBMIT, 4000, valid=64
+            ),
+        ),
+    ),
+    "A [stored value](scripts.md#what-the-model-remembers) as JSON": Limit(
+        agreed_values.MAX_VALUE_CHARS,
+        (
+            coordinator_case(
+                "register",
+                _long_agreed_value,
+                "at most 65536 characters",
+                SUBMIT_TOO_LARGE,
+                10**6,
+                valid=2**16,
+            ),
+            Case("a script", call_with_size(_store_long_value), "65,536 characters", valid=2**16),
+        ),
+    ),
+    "Counts in a report's `position`": Limit(
+        messages.MAX_POSITION_COUNTS,
+        (
+            coordinator_case(
+                "submit",
+                _long_position,
+                "at most 32 items",
+                "more than 20000 elements",
+                9000,
+                valid=32,
+            ),
+        ),
     ),
     "Time for the headers": Limit(
         _SERVER.head_seconds,

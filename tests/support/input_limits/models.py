@@ -8,6 +8,7 @@ import os
 from fedcore.aggregation.tensors import safetensors_header as header
 from fedcore.aggregation.tensors import validation
 from fedcore.coordinator.input_files import open_initial
+from fedcore.coordinator.start_model import receiver
 from fedcore.protocol import lineage, sums
 from fedcore.protocol.messages import INLINE_LIMIT_BYTES, MAX_MODEL_BYTES, Base
 
@@ -186,6 +187,10 @@ LIMITS = {
                 _FULL_BYTES,
             ),
         ),
+    ),
+    "The agreed values that come from an earlier job's volume": Limit(
+        receiver._VALUES_BYTES,
+        shown_by="coordinator/test_start_model.py::test_too_many_values_are_refused_unread",
     ),
     "The header of an update, beyond twice that of the global model": Limit(
         validation._HEADER_SLACK_BYTES,
