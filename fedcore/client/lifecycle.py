@@ -265,7 +265,8 @@ class Client:
         self, order: Order, codec_state: Weights, answer: Contribution
     ) -> Contribution:
         """Save the state after training, or leave that to the caller, and note it in the answer."""
-        answer = replace(answer, report=self._offer_to_rejoin(answer.report))
+        if not self._runner.is_simulated:  # no report of a single simulated client is sent
+            answer = replace(answer, report=self._offer_to_rejoin(answer.report))
         snapshot = _add_prefix(_TASK_PREFIX, self._state) | _add_prefix(_CODEC_PREFIX, codec_state)
         if not snapshot:
             # An empty snapshot is needed to replace an earlier state, or to call ``accepted``.

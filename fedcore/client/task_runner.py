@@ -135,6 +135,7 @@ class TaskRunner:
         self._slowdown_factor = options.slow
         self._model_file = options.model_file
         self.run_id = welcome.run_id
+        self.is_simulated = welcome.client_sums is not None
         self._parameters = welcome.parameters
         self._has_strategy = welcome.methods is not None
         self._trains = welcome.evaluator is None
@@ -152,7 +153,7 @@ class TaskRunner:
 
         # 1. Create the task, and ask it about itself.
         if sums is None:
-            sums = Sums() if welcome.client_sums is None else Sums(refuse_in_simulation)
+            sums = Sums(refuse_in_simulation) if self.is_simulated else Sums()
         context = self._make_context(welcome, options, state_dir, sums, is_baseline=is_baseline)
         self._task_index = context.index
         self.caveats = context.caveats

@@ -19,7 +19,7 @@ this many different results in a row."""
 
 
 class SameRows:
-    """Follows the evaluations of a job. A restarted coordinator has to see them agree anew."""
+    """Follows the evaluations of a job. A restarted coordinator has to see them agree again."""
 
     def __init__(self) -> None:
         self._agreed: set[tuple[float, ...]] = set()

@@ -109,7 +109,7 @@ SENTENCES = {
     ),
     CaveatKind.STATE_LOST: (
         "{workers} lost the client state, so the optimizer's moments, the order of the data and "
-        "the script's own variables began anew"
+        "any variables of a script started over"
     ),
     CaveatKind.RARE_CHECKPOINTS: (
         "{workers} saved checkpoints less often than task.checkpointSeconds, because saving was "

@@ -1,7 +1,7 @@
 """Which client states a worker can do without, if it loses its disk.
 
-It then goes on at its position in the job. The optimizer's moments and the order of the data begin
-anew, which costs little. Personal layers, control variates and whatever else a task has put into
+It then goes on at its position in the job. The optimizer's moments and the order of the data start
+over, which costs little. Personal layers, control variates and whatever else a task has put into
 ``context.state`` cannot be replaced.
 """
 
@@ -17,7 +17,7 @@ POSITION = "fedcore/position"
 REJOIN_AT = "fedcore/rejoin-at"
 """Key under which a script gets that vector back, together with its initial state."""
 _DISPENSABLE = ("optimizer/", "batches/position", "replaced-buffers")
-"""How the keys begin under which `TorchTask` keeps what may begin anew."""
+"""The prefixes of the keys under which `TorchTask` keeps what may start over."""
 
 
 def find_position(state: Weights) -> tuple[int, ...] | None:

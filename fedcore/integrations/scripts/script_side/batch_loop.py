@@ -81,8 +81,6 @@ class _Epoch:
     """The batches that have not been counted yet. A trainer may fetch ahead."""
     is_resumed: bool = False
     """Whether an earlier process has trained on the first batches."""
-    lacks_variables: bool = False
-    """Whether the script's own variables have missed those batches."""
     has_pending_batch: bool = False
     pending_rows: int = 0
     has_pending_step: bool = False
@@ -152,7 +150,8 @@ class BatchLoop:
 
     def _resume(self, data: TrainingData) -> Iterator[Any]:
         """Return the rest of an epoch that an earlier process has begun."""
-        position, handover = self._position, self._loop.handover
+        position = self._position
+        handover = self._loop.handover
         rest = data.rotated(position.first_batch, done=position.batch)
         indices_hash = data.hash_indices(position.first_batch, position.batch)
         batches = Lookahead(without_restart(rest))
@@ -166,7 +165,6 @@ class BatchLoop:
         self._epoch.is_resumed = True
         if handover.has_variables:
             self.after_restore()
-        self._epoch.lacks_variables = not (handover.has_variables and handover.variables.is_on)
 
         has_iterators = bool(handover.variables.list_iterators())
         has_other_rows = self._replay_check.has_differed(
@@ -308,7 +306,8 @@ class BatchLoop:
     @property
     def lacks_variables(self) -> bool:
         """Whether the script's own variables have missed those batches."""
-        return self._epoch.lacks_variables
+        handover = self._loop.handover
+        return self.is_resumed and not (handover.has_variables and handover.variables.is_on)
 
     def can_resume(self) -> bool:
         """Return whether a new process could go on with the next batch."""

@@ -701,7 +701,7 @@ class Loop:
         """Bring a trainer's own counters from their start to the loop's position."""
 
     def _rejoin(self, position: list[int]) -> bytes:
-        """Carry out REJOIN. The state has no variables, since they begin anew."""
+        """Carry out REJOIN. The state has no variables, since they start over."""
         self.handover.begin_training()
         self._rejoining.move_to(position)
         self.catch_up()

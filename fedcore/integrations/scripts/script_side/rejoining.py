@@ -2,7 +2,7 @@
 
 Each update comes with that position, which the coordinator keeps. From it follow the epoch, the
 steps and the schedules. The optimizer's moments, the order of the data and the script's own
-variables begin anew. A script that needs more than that gives no position, and cannot rejoin.
+variables start over. A script that needs more than that gives no position, and cannot rejoin.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class Rejoining:
             self._steps_after_pause = [now - before for before, now in pairs]
 
     def describe(self, *, is_paused: bool) -> list[int] | None:
-        """Return the position, or None if that would not be enough to go on."""
+        """Return the position, or None if that is not enough. Save the client state first."""
         loop = self._loop
         if not self._follows_plan() or not self._trains_only_the_model():
             return None
@@ -113,7 +113,8 @@ class Rejoining:
         loop.position.data_order = loop.handover.state.save_data_order()
         loop.schedules.move_to(steps)
         if samples and not loop.report.knows_samples:
-            loop.report.samples, loop.report.knows_samples = samples, True
+            loop.report.samples = samples
+            loop.report.knows_samples = True
 
 
 def _has_no_training_state(value: Any) -> bool:

@@ -274,7 +274,8 @@ class _KerasTraining(Training):
         return has_plan or _adjustable_rate(self._epochs.model) == self._first_rate
 
     def catch_up(self) -> None:
-        model, position = self._epochs.model, self.position
+        model = self._epochs.model
+        position = self.position
         batches = position.step * _batches_per_step(model) * model.steps_per_execution
         self._advance_schedule(batches)
         # An epoch that is resumed has had its callbacks. `skip_epochs` adds those left out.

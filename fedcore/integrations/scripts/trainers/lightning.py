@@ -144,7 +144,8 @@ class _LightningTraining(Training):
         _add_to_counts(tracker, global_steps)
 
     def catch_up(self) -> None:
-        position, fit_loop = self.position, self._trainer.fit_loop
+        position = self.position
+        fit_loop = self._trainer.fit_loop
         self._add_global_steps(position.step * len(self._trainer.optimizers))
         _add_to_counts(fit_loop.epoch_loop.batch_progress.current, position.batch)
         # `skip_epochs` adds those that the last round has left out.

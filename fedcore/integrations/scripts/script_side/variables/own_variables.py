@@ -115,10 +115,14 @@ class OwnVariables:
         self._model = model
         self._start = self._read_variables()
         self._watch = ObjectWatch(code, _list_kept(model, passed), self._start)
+        self._first_iterators = [Slot(address, None).name for address in self._watch.iterators]
         self._at_epoch_start: VariableSnapshot | None = None
         self._within_epoch: SavedVariables | None = None
         self._live_at_epoch_start: set[Slot] = set()
-        self._at_batches: dict[Slot, Any] = {}
+        self._at_batches: dict[Slot, Any] | None = None
+        """The numbers and texts when the batches last began; None if they never have."""
+        self._saved_slots: list[Slot] = []
+        """Those that had changed when `save` was called last."""
         self._enumeration: Enumeration | None = None
         self._has_trained = False
         self._left_iterators: list[str] = []
@@ -131,10 +135,14 @@ class OwnVariables:
 
         ``is_known`` is false for a resumed epoch of a run that has not stored them.
         """
+        # A script that does not call `fedcore.batches` is never saved within an epoch.
+        may_have_batches = not self._has_trained or self._at_batches is not None
         self._has_trained = True
         self._live_at_epoch_start = set(self._read_variables())
-        if not is_resumed or self._at_epoch_start is None:
-            self._at_epoch_start = self._take()
+        if not is_resumed:
+            self._at_epoch_start = None
+        if may_have_batches and self._at_epoch_start is None:
+            self._at_epoch_start = self._take(self._find_changes(), is_within_epoch=False)
         if is_resumed and is_known:
             self._enumeration = Enumeration(self._code.namespaces.values())
 
@@ -149,7 +157,10 @@ class OwnVariables:
     def save(self, *, is_within_epoch: bool) -> SavedVariables:
         """Return copies of the variables. Their arrays have any shape and dtype."""
         at_start = self._at_epoch_start if is_within_epoch else None
-        return SavedVariables(self._take(is_within_epoch=is_within_epoch), at_start, self._checksum)
+        changes = self._find_changes()
+        self._saved_slots = list(changes)
+        now = self._take(changes, is_within_epoch=is_within_epoch)
+        return SavedVariables(now, at_start, self._checksum)
 
     def restore(self, saved: SavedVariables, *, is_at_batches: bool) -> None:
         """Go back to a result of `save`, or to the start of its epoch. Raises `ResumeError`."""
@@ -162,7 +173,8 @@ class OwnVariables:
 
     def restore_within_epoch(self) -> None:
         """Complete a `restore` that has gone only to the start of an epoch."""
-        saved, self._within_epoch = self._within_epoch, None
+        saved = self._within_epoch
+        self._within_epoch = None
         if saved is None:
             return
         # After an edit, such as of a rate in the arguments, the top of the epoch knows better.
@@ -170,27 +182,24 @@ class OwnVariables:
         self._restore(saved.now, skipped=saved.now.settings if is_edited else ())
 
     def has_changes(self) -> bool:
-        """Return whether a snapshot would have anything."""
-        return bool(self._find_changes())
+        """Return whether the latest `save` has found anything."""
+        return bool(self._saved_slots)
 
     def has_changed_module(self) -> bool:
-        """Return whether a snapshot would have parameters, as of a teacher or a moving average."""
-        return any("_parameters" in slot.holder[1:] for slot in self._find_changes())
+        """Return whether it has found parameters, as of a teacher or a moving average."""
+        return any("_parameters" in slot.holder[1:] for slot in self._saved_slots)
 
     def has_rate_from_iterator(self) -> bool:
         """Return whether the code takes a rate from an iterator that it had before the loop."""
-        names = [Slot(address, None).name for address in self._watch.iterators]
-        return any(map(self._code.takes_rate_from, names))
+        return any(map(self._code.takes_rate_from, self._first_iterators))
 
     def list_iterators(self) -> list[str]:
         """Return the variables with iterators, which start over in a new process."""
-        first = [Slot(address, None).name for address in self._watch.iterators]
-        return sorted({*first, *self._left_iterators})
+        return sorted({*self._first_iterators, *self._left_iterators})
 
     # -- saving ------------------------------------------------------------------------------------
 
-    def _take(self, *, is_within_epoch: bool = False) -> VariableSnapshot:
-        changes = self._find_changes()
+    def _take(self, changes: Mapping[Slot, Any], *, is_within_epoch: bool) -> VariableSnapshot:
         values = {
             slot: value
             for slot, value in changes.items()
@@ -217,7 +226,7 @@ class OwnVariables:
         rows = {slot: self._describe_rows(slot) for slot in values if _has_plain_key(slot)}
         settings = [
             slot
-            for slot, value in self._at_batches.items()
+            for slot, value in (self._at_batches or {}).items()
             if is_within_epoch and _is_plain(values.get(slot, [])) and values[slot] == value
         ]
         return VariableSnapshot(
@@ -362,7 +371,8 @@ class OwnVariables:
         }
         scopes: dict[str, Holder] = {}
         for frame in reversed(code.list_frames()):
-            module, function = frame.f_globals["__name__"], frame.f_code
+            module = frame.f_globals["__name__"]
+            function = frame.f_code
             if function.co_flags & inspect.CO_OPTIMIZED:
                 names = {*live_names(frame), *function.co_cellvars, *function.co_freevars}
                 scopes[f"{module}:{function.co_qualname}"] = _Scope(frame.f_locals, names, frame)

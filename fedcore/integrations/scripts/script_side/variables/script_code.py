@@ -8,6 +8,7 @@ import sys
 import time
 from collections import defaultdict
 from datetime import datetime
+from functools import cached_property
 from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -51,7 +52,7 @@ class ScriptCode:
             self._read_module(name, code)
         self._clock_names = self._follow_names(_READS_CLOCK)
 
-    @property
+    @cached_property
     def sets_rate(self) -> bool:
         """Whether it assigns something like ``group["lr"]``."""
         return any(_RATE in assigned for _, assigned in self._statements)
