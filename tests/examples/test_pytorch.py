@@ -131,6 +131,8 @@ def test_its_prediction_needs_no_fedcore(run_on_images, tmp_path):
     command = [sys.executable, tmp_path / "project/predict.py", run_dir / "best.safetensors"]
     lines = subprocess.check_output([*command, *images], text=True, timeout=HANG_SECONDS)
     assert [line.split()[1] for line in lines.splitlines()] == CLASSES
+    mistyped = subprocess.run([*command, "none.png"], capture_output=True, timeout=HANG_SECONDS)
+    assert mistyped.stderr.endswith(b"there is no file none.png\n")
 
 
 def test_its_model_remembers_the_classes(run_on_images, tmp_path):

@@ -2,6 +2,7 @@
 
 import argparse
 import json
+from pathlib import Path
 
 import torch
 from model import make_model, make_transform, read_image
@@ -27,6 +28,9 @@ parser.add_argument("--classes", nargs="+", default=[], help="all, if the file l
 parser.add_argument("--size", type=int, help="as in training, if the file lacks it")
 args = parser.parse_args()
 
+for path in (args.weights, *args.images):
+    if not Path(path).is_file():
+        parser.error(f"there is no file {path}")
 saved = load(args.weights)
 classes = saved["classes"] or sorted(args.classes)  # training has numbered them in this order
 size = saved["size"] or args.size
