@@ -82,6 +82,23 @@ def test_a_loss_that_is_not_finite_counts_only_at_all_workers(tmp_path, options,
     assert run_job(Scenario(0, spec | options, Faults()), tmp_path).summary["reason"] == reason
 
 
+class Lagging(Validated):
+    def evaluate(self, weights):
+        return Evaluated(10, {"loss": 1 if weights["w"].item() == 1 else 1000})
+
+
+def test_a_model_that_fails_only_in_evaluation_gets_other_advice(tmp_path):
+    spec = {
+        "rounds": 3,
+        "workers.replicas": 2,
+        "task.entrypoint": f"{__name__}:Lagging",
+        "task.parameters": {"rate": "0.1"},
+    }
+    summary = run_job(Scenario(0, spec, Faults()), tmp_path).summary
+    assert summary["reason"] == "Diverged"
+    assert summary["message"].endswith("resume with more rounds")
+
+
 def measure(version, values, samples=100):
     finite = {name: value for name, value in values.items() if math.isfinite(value)}
     failed = sorted(values.keys() - finite.keys())

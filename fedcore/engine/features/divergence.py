@@ -133,7 +133,13 @@ class Divergence(Feature):
             change = f"went from {growth.first:.4g} to NaN or infinity"
         else:
             change = f"went from {growth.first:.4g} to {growth.last:.4g}"
-        return EndRequest(EndReason.DIVERGED, f"training has diverged: {growth.name} {change}")
+        message = f"training has diverged: {growth.name} {change}"
+        if not self.state.spec.workers.sites and _fails_only_in_evaluation(self._history, growth):
+            message += (
+                ", although the training loss has fallen; if the model has BatchNorm, its "
+                "statistics may only lag behind, so first resume with more rounds"
+            )
+        return EndRequest(EndReason.DIVERGED, message)
 
     def save(self) -> dict[str, Any]:
         """Save the history."""
@@ -190,6 +196,13 @@ def find_divergence(history: LossHistory, main_metric: Mapping[str, str]) -> Los
     elif peak > _EXPLOSION_FACTOR:
         factor = _FACTOR_AFTER_EXPLOSION
     return growth if growth.exceeds(factor, floor) else None
+
+
+def _fails_only_in_evaluation(history: LossHistory, growth: LossGrowth) -> bool:
+    """Return whether a model whose evaluated loss has grown still fits its data in training."""
+    if history.last_train_loss is None or history.first_train_loss is None or growth.first is None:
+        return False
+    return history.last_train_loss < min(history.first_train_loss, growth.first)
 
 
 def _find_training_growth(history: LossHistory, floor: float) -> LossGrowth | None:
