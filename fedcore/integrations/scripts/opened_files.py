@@ -45,6 +45,7 @@ class _OpenedFiles:
         """Of the settings files, when they were first read."""
         self.written: dict[Path, None] = {}
         """The latest files that were opened for writing."""
+        self.before_save: Callable[[], None] = lambda: None
 
     def note_reading(self, path: Path) -> None:
         name = self._name_settings(path)
@@ -112,8 +113,11 @@ def list_written() -> list[Path]:
     return [] if files is None else list(files.written)
 
 
-def watch_savers() -> None:
-    """Also notice the files of those savers that the script has imported."""
+def watch_savers(before_save: Callable[[], None]) -> None:
+    """Also notice the files of those savers that the script has imported, and tell of each call."""
+    files = _watched.get()
+    if files is not None:
+        files.before_save = before_save
     for module_name, name, position in _SAVERS:
         saver = getattr(sys.modules.get(module_name), name, None)
         if saver is not None and not hasattr(saver, "__wrapped__"):
@@ -123,6 +127,9 @@ def watch_savers() -> None:
 def _watching(saver: Callable[..., Any], position: int) -> Callable[..., Any]:
     @wraps(saver)
     def save(*arguments: Any, **options: Any) -> Any:
+        files = _watched.get()
+        if files is not None:
+            files.before_save()
         if position < len(arguments):
             _note(arguments[position], writes=True)
         return saver(*arguments, **options)

@@ -40,6 +40,15 @@ def test_the_model_has_plain_names_and_the_agreed_values(tmp_path):
 
 
 @pytest.mark.parametrize(
+    ("after", "kind"),
+    [("", "saved_local"), ("model.load_state_dict(torch.load('best.pt'))", "reloaded_local")],
+)
+def test_a_local_model_from_within_an_epoch_is_noticed(tmp_path, after, kind):
+    end = f"torch.save(model.state_dict(), 'best.pt'); optimizer.step()\n{after}"
+    assert kind in workers_by_kind(run(tmp_path / "project", end=end).record.summary)
+
+
+@pytest.mark.parametrize(
     "save",
     [
         "torch.save(model.state_dict(), path)",

@@ -8,6 +8,7 @@ formats store the bytes of an array as they are. So the files that have changed 
 from __future__ import annotations
 
 import os
+from collections import deque
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -51,7 +52,6 @@ class SavedModels:
         paths = [Path(argument.rpartition("=")[2]) for argument in arguments]
         outside = [path for path in paths if path.is_absolute() or ".." in path.parts]
         self._roots = [Path.cwd(), *(path.absolute() for path in outside)]
-        watch_savers()
         self._stamps = dict(self._list_files())
         self._global_marker = read_marker()
         self._local_markers: list[bytes] = []
@@ -61,6 +61,15 @@ class SavedModels:
         self._local_files: set[Path] = set()
         self._global_files: set[Path] = set()
         self._once_global_files: set[Path] = set()
+        self._saved_markers: deque[bytes] = deque(maxlen=_MAX_OLD_MARKERS)
+        """Those of the local models at the calls of a saver since the last scan."""
+        watch_savers(self._note_save)
+
+    def _note_save(self) -> None:
+        """Note the model that is being saved, which training may change before the next scan."""
+        marker = self._read_marker()
+        if marker != self._global_marker:
+            self._saved_markers.append(marker)
 
     def after_load(self) -> None:
         """Note the global model."""
@@ -75,12 +84,12 @@ class SavedModels:
     def scan(self) -> None:
         """Search the files that have changed since the last call for the model's weights."""
         marker = self._read_marker()
-        if marker == self._global_marker:
-            self._judge_changed_files(local_markers=[])
-            return
-        self._local_markers.append(marker)
-        self._judge_changed_files(local_markers=[marker])
-        self._has_trained = True
+        is_local = marker != self._global_marker
+        new_markers = [*self._saved_markers, marker] if is_local else [*self._saved_markers]
+        self._saved_markers.clear()
+        self._local_markers += new_markers
+        self._judge_changed_files(new_markers)
+        self._has_trained |= is_local
 
     def _judge_changed_files(self, local_markers: Sequence[bytes]) -> None:
         """Note whether each changed file holds the global model, one of these, or neither."""
