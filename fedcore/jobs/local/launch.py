@@ -190,7 +190,8 @@ def answer_starter(**answer: object) -> None:
     The answer is either ``run_dir``, or the ``message`` and the ``problems`` of a refusal.
     """
     if ANSWER_VARIABLE in os.environ:
-        write_atomically(Path(os.environ[ANSWER_VARIABLE]), json.dumps(answer))
+        with suppress(FileNotFoundError):  # the starter removes the folder once it has an answer
+            write_atomically(Path(os.environ[ANSWER_VARIABLE]), json.dumps(answer))
 
 
 def _await_answer(process: subprocess.Popen[bytes], file: Path) -> dict[str, Any]:

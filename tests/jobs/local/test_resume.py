@@ -1,6 +1,7 @@
 """What ``fedcore resume`` starts for a run on this machine. test_run.py resumes a real one."""
 
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -9,7 +10,7 @@ import fedcore
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.follow import final_message
 from fedcore.jobs.local import backend
-from fedcore.jobs.local.launch import save_launch
+from fedcore.jobs.local.launch import ANSWER_VARIABLE, answer_starter, save_launch
 from fedcore.jobs.local.plan import RunOptions
 from fedcore.reporting.views.explanations import paragraphs
 from fedcore.runs import stored_job
@@ -123,3 +124,19 @@ def test_a_run_from_python_does_not_go_on_with_the_installation_that_has_started
     backend.LocalJob(run_dir, Transcript()).resume()
 
     assert starts[0]["environment"]["PYTHONPATH"].split(os.pathsep) == own
+
+
+def test_a_run_goes_on_if_its_starter_removes_the_answer_at_once(tmp_path, monkeypatch):
+    folder = tmp_path / "starter"
+    folder.mkdir()
+    monkeypatch.setenv(ANSWER_VARIABLE, str(folder / "answer"))
+    answers = []
+
+    def take_answer(part, target):
+        answers.append(part.read_text())
+        shutil.rmtree(folder)
+
+    monkeypatch.setattr(Path, "replace", take_answer)
+    answer_starter(run_dir="run")
+    answer_starter(message="a later failure", problems=[])
+    assert answers == ['{"run_dir": "run"}']
