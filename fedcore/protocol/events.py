@@ -738,6 +738,11 @@ class VersionEvaluated(Event):
     """True for the evaluation after the last round. It replaces an earlier one of the same version,
     which may cover fewer workers."""
 
+    @property
+    def samples_with_copies(self) -> int:
+        """The sum of the workers' validation samples, whether or not they are the same rows."""
+        return self.samples * self.workers if self.same_rows else self.samples
+
 
 class SiteEvaluated(Event):
     """A model has been evaluated on the data of one site or simulated client. Written after the

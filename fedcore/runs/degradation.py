@@ -76,7 +76,7 @@ def _is_far_worse(name: str, first: VersionEvaluated, last: VersionEvaluated) ->
 def _count_samples(evaluation: VersionEvaluated, name: str) -> int:
     if evaluation.test_samples and name.startswith(TEST_PREFIX):
         return evaluation.test_samples
-    return evaluation.samples
+    return evaluation.samples_with_copies
 
 
 def _compare_training(state: RunState) -> Degradation | None:

@@ -53,6 +53,7 @@ def test_a_job_that_gets_worse_is_not_shown_as_a_plain_success(tmp_path, task, r
         ({"accuracy": 0.1, "loss": 2.3}, {"accuracy": 0.1, "loss": 90}, {}, "loss"),
         ({"loss": 1.0}, {}, {"failed": ["loss"]}, "loss"),
         ({"loss": 1.0}, {"loss": 7e8}, {"samples": 500}, "loss"),
+        ({"loss": 1.0}, {"loss": 50}, {"samples": 50, "workers": 2, "same_rows": True}, "loss"),
         # Overconfidence, chance, a negative log-density, and a start that calls every row positive.
         ({"accuracy": 0.5, "loss": 0.7}, {"accuracy": 0.8, "loss": 3.0}, {}, None),
         ({"accuracy": 0.15}, {"accuracy": 0.05}, {}, None),

@@ -98,7 +98,7 @@ class Divergence(Feature):
         history = self._history
         history.last = Measurement(
             version=event.version,
-            samples=event.samples + (event.test_samples or 0),
+            samples=event.samples_with_copies + (event.test_samples or 0),
             metrics={name: event.metrics[name] for name in sorted(exact)},
             failed=list(event.failed_everywhere or ()),
         )

@@ -96,3 +96,23 @@ def test_rows_that_all_workers_hold_out_are_never_trained_on_and_count_once(
     assert (last["samples"], last["metrics"]["learned"]) == (samples, 0)
     sentences = " ".join(describe_caveats(RunSummary.model_validate(record.summary)))
     assert ("have evaluated the same rows" in sentences) == (samples == 50)
+
+
+DIVERGES = """
+import numpy as np, fedcore
+
+model = {"w": np.ones(1)}
+
+def evaluate():
+    return {"samples": 10, "loss": model["w"].item(), "accuracy": 0.1}
+
+for epoch in fedcore.epochs(3, model, samples=10, evaluate=evaluate):
+    model["w"] *= 3
+"""
+
+
+def test_rows_that_turn_out_to_be_shared_hide_no_divergence(tmp_path):
+    spec = {"rounds": 3, "workers.replicas": 2, "workload.epochs": 1}
+    spec |= {"task.script.path": "train.py"}
+    summary = run_script(DIVERGES, Scenario(0, spec, Faults()), tmp_path).record.summary
+    assert (summary["metrics_same_rows"], summary["reason"]) == (True, "Diverged")
