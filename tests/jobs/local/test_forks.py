@@ -36,7 +36,6 @@ def task(context):
     atexit.register(print, "at exit")
     threading.Thread(target=lambda: (threading.main_thread().join(), print("in a thread"))).start()
     seen = {
-        "drawn": [random.random(), np.random.random(), np.random.default_rng().random(), *MORE],
         "shared": SHARED,
         "files": FILES,
         "title": open("/proc/self/cmdline").read().replace("\\0", " "),
@@ -51,9 +50,15 @@ def task(context):
             "path": sys.path,
         },
     }
-    with open(f"seen-{context.index}.json", "w") as file:
-        json.dump(seen, file)
-    return Steps(context.index)
+
+    class Drawing(Steps):
+        def train(self, weights, work):
+            seen["drawn"] = [random.random(), np.random.random(), np.random.default_rng().random(), *MORE]
+            with open(f"seen-{context.index}.json", "w") as file:
+                json.dump(seen, file)
+            return super().train(weights, work)
+
+    return Drawing(context.index)
 """  # noqa: E501
 
 
