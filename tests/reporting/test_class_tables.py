@@ -78,19 +78,32 @@ def test_a_model_that_misses_a_lesion_is_not_the_best(tmp_path, options):
 
 
 class Alarmist(Site):
-    """Finds a tumor in every case, although only half have one. It evaluates 12 of 20 samples."""
+    """Finds a tumor in every case, although only half of its 12 have one."""
+
+    claimed = 12
 
     def evaluate(self, weights):
         true = np.tile([[1, 1], [0, 0]], (6, 1))
-        return Evaluated(20, {"dice": metrics.dice(true, true * 0 + 1, labels={1: "tumor"})})
+        return Evaluated(
+            self.claimed, {"dice": metrics.dice(true, true * 0 + 1, labels={1: "tumor"})}
+        )
+
+
+class Miscounting(Alarmist):
+    claimed = 20
 
 
 @pytest.mark.slow
-def test_a_perfect_score_shows_its_false_alarms_and_its_missing_cases(tmp_path):
+def test_a_perfect_score_shows_its_false_alarms(tmp_path):
     summary = run(tmp_path, 1, {"task.entrypoint": f"{__name__}:Alarmist"})
     assert "  Classes dice: tumor 1.000 (18 false alarms)" in final_lines(summary, [])
-    [caveat] = describe_caveats(summary)
-    assert "dice: 12 cases, 20 samples" in caveat
+
+
+@pytest.mark.slow
+def test_a_score_that_lacks_cases_is_withheld(tmp_path, capfd):
+    summary = run(tmp_path, 1, {"task.entrypoint": f"{__name__}:Miscounting"})
+    assert summary.metrics is None
+    assert "it has 12 cases for 20 samples" in capfd.readouterr().err
 
 
 @pytest.mark.slow
