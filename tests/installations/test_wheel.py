@@ -298,4 +298,4 @@ def test_the_tests_of_an_extra_pass_at_its_floors(extras, tests, wheels, tmp_pat
     # Old libraries use what their own, newer dependencies have deprecated.
     options = ["--quiet", "--tb=short", "-Wignore::DeprecationWarning"]
     paths = [REPOSITORY / "tests" / path for path in tests.split()]
-    installation.run("pytest", *options, *paths)
+    installation.run("pytest", *options, f"--basetemp={tmp_path / 'inner'}", *paths)

@@ -20,7 +20,7 @@ addopts = -p tests.lanes.plugin -p support.fresh_process --import-mode=importlib
 
 
 def run_pytest(folder, *options):
-    command = [sys.executable, "-m", "pytest", "--quiet", *options]
+    command = [sys.executable, "-m", "pytest", "--quiet", f"--basetemp={folder / '.tmp'}", *options]
     return subprocess.run(
         command, cwd=folder, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
     )
@@ -148,6 +148,7 @@ def test_a_fresh_process_keeps_its_changes_and_reports_failures_and_its_death(tm
 pytestmark = pytest.mark.fresh_process
 def test_changes(): sys.modules["opacus"] = sys
 def test_shares_the_process(): assert "opacus" in sys.modules
+def test_has_its_own_folder(request): assert request.config.option.basetemp
 def test_fails(): assert False
 def test_dies(): os._exit(0)
 def test_goes_on(): sys.modules["opacus"] = sys

@@ -46,6 +46,8 @@ class ChildProcess:
         self._connection, theirs = Pipe()
         with theirs:
             options = [f"--parent-fd={theirs.fileno()}", f"--tb={item.config.option.tbstyle}"]
+            # In the default folder, children that end together would delete the same old files.
+            options.append(f"--basetemp={item.config._tmp_path_factory.mktemp('child')}")
             if item.config.getoption("timeout") is not None:
                 options.append(f"--timeout={item.config.getoption('timeout')}")
             self._process = subprocess.Popen(
