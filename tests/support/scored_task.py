@@ -30,10 +30,10 @@ def predictions(index, seed=0, scale=8.0):
 
 
 def masks(index):
-    """Return true and predicted masks of shape (n, 6, 5). The first true one is empty."""
+    """Return true and predicted masks of shape (records, 6, 5). Most are empty."""
     generator = np.random.default_rng(index)
-    true, predicted = generator.random((2, 3 + index, 6, 5)) < 0.3
-    true[0] = False
+    true, predicted = generator.random((2, SITES[index], 6, 5)) < 0.3
+    true[0] = true[3 + index :] = predicted[3 + index :] = False
     return true, predicted
 
 
