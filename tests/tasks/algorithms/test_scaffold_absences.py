@@ -85,11 +85,14 @@ def test_a_client_that_returns_drops_its_old_control_variate(tmp_path, monkeypat
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", [{}, MASKED], ids=["plain", "masked"])
-def test_a_lost_client_state_resets_the_control_variates(tmp_path, mode):
+def test_a_client_without_its_control_variates_stops_pushing_the_model(tmp_path, mode):
     run(tmp_path, JOB | mode | {"rounds": 3})
     shutil.rmtree(tmp_path / "state-3/worker-3/.fedcore/state")
-    assert_optimum(run(tmp_path, JOB | mode), clients=4)
-    assert resets(tmp_path) == [(4, 3)]
+    record = run(tmp_path, JOB | mode)
+    [reason] = [event["reason"] for event in record.events if event["event"] == "worker_left"]
+    assert "its state of round 3 is gone" in reason
+    assert_optimum(record, clients=3)
+    assert resets(tmp_path) == [(5, 3)]
 
 
 def request_after(absences):
