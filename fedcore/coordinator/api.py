@@ -39,6 +39,7 @@ from fedcore.protocol.messages import (
     COMPRESSION_HEADER,
     INLINE_LIMIT_BYTES,
     MAX_SAMPLES,
+    OWN_CLIENT,
     REPORT_HEADER,
     FaultCode,
     Hello,
@@ -747,9 +748,9 @@ def _invalid_parameters(method: str) -> RpcFaultError:
 
 def _version_note(hello: Hello) -> str:
     """Return a note with the FedCore versions of worker and coordinator if they differ, else ""."""
-    if not hello.client.startswith("fedcore/"):
+    if not hello.client.startswith(OWN_CLIENT):
         return ""
-    worker_version = hello.client.removeprefix("fedcore/")
+    worker_version = hello.client.removeprefix(OWN_CLIENT)
     if worker_version == build_version():
         return ""
     return f"the worker has FedCore {worker_version}, the coordinator {build_version()}"

@@ -19,7 +19,7 @@ from fedcore.engine.welcome import make_welcome
 from fedcore.protocol.causes import Departure, DepartureCause
 from fedcore.protocol.events import SiteReported, WorkerLeft, WorkerLost, WorkerRegistered
 from fedcore.protocol.fingerprints import ORDER_SUFFIX
-from fedcore.protocol.messages import FaultCode, HeartbeatReply, Order, OrderKind
+from fedcore.protocol.messages import OWN_CLIENT, FaultCode, HeartbeatReply, Order, OrderKind
 from fedcore.protocol.reasons import RETIRED, EndReason
 
 if TYPE_CHECKING:
@@ -113,7 +113,9 @@ class Sessions:
         """Tell the features of an accepted registration, and return the reply."""
         state = self._state
         welcome = make_welcome(state.spec, state.run_id, worker)
-        welcome = welcome.model_copy(update={"run_format": state.run_format})
+        # Other software has no use for it, and would sign it as one of a masked sum's terms.
+        run_format = state.run_format if hello.client.startswith(OWN_CLIENT) else None
+        welcome = welcome.model_copy(update={"run_format": run_format})
         for feature in self._features:
             if state.is_evaluator(hello.index):
                 feature.on_evaluator_register(hello)

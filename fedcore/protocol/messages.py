@@ -167,6 +167,10 @@ AgreedTexts: TypeAlias = Annotated[
 """Agreed values as JSON, by name."""
 
 
+OWN_CLIENT = "fedcore/"
+"""Begins the `Hello.client` of FedCore's own worker, and is followed by its version."""
+
+
 class Hello(Message):
     """Parameter of ``fedcore.register``: who the worker is, and what it can do."""
 
@@ -342,7 +346,7 @@ class Welcome(WorkTerms):
     inline_limit_bytes: int = INLINE_LIMIT_BYTES
     run_format: int | None = None
     """The stored format in which the run has begun, from 4 on. A run keeps the rules of its start,
-    such as the one for seeds."""
+    such as the one for seeds. Only FedCore's own workers are told."""
     resumable_uploads: bool | None = None
     """True if the coordinator can resume an upload, and takes it in parts; see `DIGEST_HEADER`."""
     parameters: dict[str, str]

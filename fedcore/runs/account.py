@@ -7,6 +7,7 @@ import re
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count
+from fedcore.protocol.messages import OWN_CLIENT
 from fedcore.runs.caveat_sentences import describe_worker_caveats
 from fedcore.runs.caveats import SITES, list_caveats
 from fedcore.spec.status import (
@@ -49,7 +50,7 @@ def _worker_versions(summary: RunSummary) -> tuple[str, ...]:
     """Return the last versions that have appeared among the workers."""
     versions = []
     for stated in list(summary.worker_versions)[-MAX_WORKER_VERSIONS:]:
-        version = stated.removeprefix("fedcore/")[:VERSION_CHARS]
+        version = stated.removeprefix(OWN_CLIENT)[:VERSION_CHARS]
         # A worker may state anything, and JSON's escapes could overfill the termination message.
         versions.append(re.sub(r"[^A-Za-z0-9 ./+_-]", "?", version))
     return tuple(versions)

@@ -643,6 +643,12 @@ def test_same_process_may_register_again(bottle):
     assert job.events("worker_registered")[-1]["kind"] == "reconnect"
 
 
+def test_a_worker_of_other_software_is_not_told_the_format_which_it_would_sign(bottle):
+    job = bottle(2)
+    assert "run_format" in job.register(0, client="fedcore/0.1.0").to_wire()
+    assert "run_format" not in job.register(1, client="ruby/3.1.2").to_wire()
+
+
 def test_worker_with_other_frozen_weights_is_refused(bottle):
     job = bottle(4)
     assert arrive(job, "a").index == 0
