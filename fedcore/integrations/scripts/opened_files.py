@@ -114,7 +114,7 @@ def list_written() -> list[Path]:
 
 
 def watch_savers(before_save: Callable[[], None]) -> None:
-    """Also notice the files of those savers that the script has imported, and tell of each call."""
+    """Track the files that PyTorch and safetensors write, and call ``before_save`` before each."""
     files = _watched.get()
     if files is not None:
         files.before_save = before_save
