@@ -1,8 +1,8 @@
 """Provide the cluster's programs, once per machine: Kubernetes itself, and the tools that every
 version of it can use.
 
-The default version of Kubernetes comes from conda-forge. Its etcd, other versions and the tools are
-compiled from Go modules.
+Helm and the default version of Kubernetes come from conda-forge. Its etcd, other versions and the
+other tools are compiled from Go modules.
 
 The result is a folder of the cache, named by a hash over its inputs. It is built under another name
 and renamed at the end, so it is neither stale nor incomplete. A file lock keeps two runs from
@@ -38,7 +38,6 @@ TOOLS = (
     "./init",
     "./registry",
     "github.com/cloudnativelabs/kube-router/v2/cmd/kube-router",
-    "helm.sh/helm/v4/cmd/helm",
 )
 """Go packages, each compiled to a program named by its last part."""
 
@@ -52,6 +51,7 @@ KUBERNETES = (
 )
 """The programs of Kubernetes. Compiled, they and etcd are links to one program, ``kubernetes``."""
 
+HELM_PACKAGES = ["kubernetes-helm=4.2.0"]
 DEFAULT_VERSION = "1.34"
 DEFAULT_PACKAGES = ["kubernetes-server=1.34.3", "kubernetes-client=1.34.3"]
 
@@ -125,11 +125,11 @@ def kubernetes_module() -> Module:
 def target() -> Path:
     """The folder with the programs, whether built or not."""
     if kubernetes_version() == DEFAULT_VERSION:
-        inputs = repr((DEFAULT_PACKAGES, etcd_module().fingerprint()))
-        kubernetes = hashlib.sha256(inputs.encode()).hexdigest()[:16]
+        kubernetes = [*DEFAULT_PACKAGES, etcd_module().fingerprint()]
     else:
-        kubernetes = kubernetes_module().fingerprint()
-    return cache() / f"{tools_module().fingerprint()}-{kubernetes}"
+        kubernetes = [kubernetes_module().fingerprint()]
+    others = hashlib.sha256(repr([*kubernetes, *HELM_PACKAGES]).encode()).hexdigest()[:16]
+    return cache() / f"{tools_module().fingerprint()}-{others}"
 
 
 def is_built() -> bool:
@@ -158,6 +158,7 @@ def programs() -> Path:
             with _appearing(folder) as partial:
                 for program in _compile(tools_module()).iterdir():
                     os.link(program, partial / program.name)
+                os.link(_install(HELM_PACKAGES) / "helm", partial / "helm")
                 _add_kubernetes(partial)
             prune_programs(cache())
     return folder
@@ -170,17 +171,18 @@ def _add_kubernetes(folder: Path) -> None:
         for name in ("etcd", *KUBERNETES):
             (folder / name).symlink_to("kubernetes")
         return
-    environment = install_from_conda_forge(
-        "-".join(DEFAULT_PACKAGES).replace("=", "-"), DEFAULT_PACKAGES
-    )
-    if environment is None:
-        raise Unavailable(
-            "micromamba is not installed; install it, or set FEDCORE_KUBERNETES=1.35 to compile "
-            "Kubernetes instead"
-        )
+    installed = _install(DEFAULT_PACKAGES)
     for name in KUBERNETES:
-        os.link(environment / "bin" / name, folder / name)
+        os.link(installed / name, folder / name)
     os.link(_compile(etcd_module()) / "etcd", folder / "etcd")
+
+
+def _install(packages: list[str]) -> Path:
+    """Return the folder with the programs of some packages of conda-forge."""
+    environment = install_from_conda_forge("-".join(packages).replace("=", "-"), packages)
+    if environment is None:
+        raise Unavailable("micromamba is not installed")
+    return environment / "bin"
 
 
 def coscheduler() -> Path:
@@ -194,7 +196,7 @@ def kueue_controller() -> Path:
 
 
 def _compile_add_on(name: str, package: str) -> Path:
-    """Build a program that only one shard needs, as an entry of its own in the cache."""
+    """Build a program that few tests need, as an entry of its own in the cache."""
     folder = COMPONENTS / name
     cache().mkdir(parents=True, exist_ok=True)
     with (cache() / "programs.lock").open("w") as lock:
