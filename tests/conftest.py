@@ -27,15 +27,14 @@ limit_threads(os.environ)
 pytest_plugins = [
     "tests.cluster.fixtures",
     "support.short_runs",
-    "support.tiers",
     "support.environment",
     "support.extension",
     "support.fresh_process",
-    "tests.lanes.plugin",
+    "tests.slices.plugin",
 ]
 # Its control, xgboost-cpu, is installed only on Linux.
 collect_ignore = [] if ON_LINUX else ["studies/analyses/test_boosting.py"]
-# These import packages that only the environment of `make examples` has.
+# These import packages that only the environment of the marker `examples` has.
 if find_spec("nnunetv2") is None:
     collect_ignore_glob = ["examples/test_imaging_monai.py", "examples/test_imaging_nnunet*.py"]
 
@@ -82,7 +81,6 @@ SLOW_FILES = (
     "runs/trackers/test_backends.py",
     "jobs/local/",
     "jobs/python_api/",
-    "bench/experiments/test_runner.py",
     "bench/",
     "dashboards/test_local_run.py",
     "faults/",
@@ -103,9 +101,9 @@ def pytest_collection_modifyitems(config, items):
 
 
 def _position_in_parallel_run(item):
-    # Tests on an API server mostly wait. At the very end, they would leave the processors idle.
-    if item.get_closest_marker("apiserver"):
-        return len(SLOW_FILES)
+    # Tests on an API server mostly wait. At the end, they would leave the processors idle.
+    if "apiserver" in item.fixturenames:
+        return -1
     for position, start in enumerate(SLOW_FILES):
         if item.nodeid.startswith(f"tests/{start}"):
             return position
@@ -145,7 +143,7 @@ def pytest_unconfigure():
     gc.unfreeze()
     gc.collect()
     gc.freeze()
-    atexit.register(gc.unfreeze)  # findings/triton-frozen-leaks.sh
+    atexit.register(gc.unfreeze)  # or Triton would report its frozen objects as leaks
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
@@ -153,12 +151,8 @@ def pytest_terminal_summary(terminalreporter):
     """Print at the very end which tests are close to their time limit, and what was left out."""
     yield
     for report in terminalreporter.stats.get("passed", ()):
-        if report.duration > HANG_SECONDS / 5 and not report.keywords.keys() & {
-            "long",
-            "seeds",
-            "examples",
-            "e2e",
-        }:
+        may_take_long = report.keywords.keys() & {"long", "examples", "flower", "e2e"}
+        if report.duration > HANG_SECONDS / 5 and not may_take_long:
             terminalreporter.write_line(
                 f"make this test cheaper: {report.nodeid} took {report.duration:.0f} s", yellow=True
             )

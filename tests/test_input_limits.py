@@ -70,7 +70,7 @@ def answer(case, size, folder):
     return done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("limit", "case"),
     [
@@ -92,7 +92,7 @@ def test_an_input_beyond_a_limit_gets_a_short_refusal_that_names_it(limit, case,
         assert len(refusal) < MAX_REFUSAL_CHARS
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_end_of_a_long_log_is_kept(tmp_path):
     with closing(CoordinatorServer(tmp_path, warm.start)) as server:
         log = b"a line of\n" * 50_000 + b"the error\n"

@@ -13,7 +13,7 @@ def among(modules, *packages):
     return sorted(module for module in modules if module.startswith(packages))
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_plain_job_loads_no_feature(tmp_path):
     imports = list_imports_of_job(JOB, tmp_path / "run", "--workers=2", "--no-fork")
     assert "fedcore.engine.engine" in imports["coordinator"]
@@ -22,14 +22,14 @@ def test_a_plain_job_loads_no_feature(tmp_path):
     assert among(imports["worker"], *FEATURES) == []
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_fork_server_preloads_no_feature():
     imports = read_imports(run_verbosely("-c", f"import {', '.join(PRELOAD)}").stderr)
     assert "fedcore.worker.pipeline" in imports
     assert among(imports, *FEATURES) == []
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_masked_job_loads_only_its_masks(tmp_path):
     masked = "--set=spec.security.secureAggregation.mode=required"
     everybody = "--set=spec.quorum.percent=100"
@@ -39,7 +39,7 @@ def test_a_masked_job_loads_only_its_masks(tmp_path):
         assert among(modules, *(name for name in FEATURES if name != "fedcore.privacy")) == []
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_no_file_of_a_project_can_hide_a_library_from_a_feature():
     # A worker imports its features after the project's folder has come first on the path.
     code = """

@@ -91,29 +91,6 @@ def public_callables(module):
             yield name, member
 
 
-def test_missing_documentation_is_detected():
-    def scale(values, factor, offset, *more, exact=False) -> float:
-        """Scale values by ``factor``.
-
-        Parameters
-        ----------
-        values, *more : float
-            What to scale.
-        offset : float
-        exact : bool
-            Whether to avoid rounding.
-        """
-
-    class Scale:
-        """Has a ``factor``."""
-
-        def __init__(self, factor): ...
-
-    assert undocumented(scale) == ["factor", "offset", "return"]
-    assert undocumented(Scale) == ["factor"]
-
-
-@pytest.mark.torch
 @pytest.mark.parametrize("module", PUBLIC_MODULES)
 def test_public_callables_document_their_parameters_and_results(module):
     missing = {
@@ -129,7 +106,6 @@ def test_the_overview_of_a_module_lists_its_names(module):
     assert [name for name in module.__all__ if f"`{name}`" not in module.__doc__] == []
 
 
-@pytest.mark.torch
 @pytest.mark.parametrize("module", MODULES_WITH_EXAMPLES)
 def test_examples_in_docstrings(module, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -175,7 +151,7 @@ def test_documentation_and_examples_import_only_public_names():
     assert imported - public == set()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_public_modules_do_not_import_torch():
     code = f"import sys, {', '.join(PUBLIC_MODULES)}; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

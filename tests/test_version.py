@@ -63,7 +63,7 @@ def test_an_installed_copy_has_the_same_version_until_a_source_changes(tmp_path)
     assert len(set(versions)) == 4
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_imports_do_not_compute_it():
     code = (
         "import fedcore.cli.main, fedcore.worker.worker, fedcore.coordinator.main; assert not "

@@ -146,8 +146,8 @@ def place(run, code, role="trainer", *, name="", marks=()):
     return pytest.param(run, code, role, id=f"{kind} {name or run.__name__}", marks=marks)
 
 
-_SLOW = [pytest.mark.slow]
-_AT_A_SITE = [pytest.mark.slow, pytest.mark.studies, pytest.mark.linux]
+_SLOW = [pytest.mark.long]
+_AT_A_SITE = [pytest.mark.long, pytest.mark.studies, pytest.mark.linux]
 _SIMULATED = {"simulation.clients": 2}
 _EVALUATOR = {"workers.replicas": 2, "workers.evaluators": 1}
 _BASELINES = {"evaluation.baselines": True}

@@ -11,8 +11,8 @@ import yaml
 from support.conda import install_from_conda_forge
 from support.limits import HANG_SECONDS
 from support.programs import leave_out
+from tests.cluster.modules import SCHEDULER_PLUGINS
 from tests.cluster.places import REPOSITORY
-from tests.lanes.table import LANES, SHARDS
 
 WORKFLOWS = sorted(REPOSITORY.glob(".github/workflows/*.yaml"))
 
@@ -35,13 +35,22 @@ def test_their_make_targets_exist():
         for target in words.split()
     }
     existing = set(re.findall(r"^([\w-]+):", (REPOSITORY / "Makefile").read_text(), re.MULTILINE))
-    existing |= {f"shard-{shard.name}" for shard in SHARDS}
-    slower_lanes = {f"lane-{lane.name}" for lane in LANES[1:]}
-    others = {"test", "sample", "list-shards", "docs", "release", "publish", "lint"}
-    assert slower_lanes | others <= called <= existing
+    assert {"test", "test-integration", "test-e2e", "test-long", "types"} <= called <= existing
 
 
-@pytest.mark.slow
+def test_the_weekly_run_has_the_versions_of_kubernetes_that_we_promise():
+    weekly = (REPOSITORY / ".github/workflows/weekly.yaml").read_text()
+    chart = yaml.safe_load((REPOSITORY / "charts/fedcore/Chart.yaml").read_text())
+    oldest = re.fullmatch(r">=(1\.\d+)\.0-0", chart["kubeVersion"])[1]
+    assert f"test-e2e FEDCORE_KUBERNETES={oldest}" in weekly
+
+    eks = yaml.safe_load((REPOSITORY / "examples/eks/cluster.yaml").read_text())
+    of_gang_scheduler = f"1.{SCHEDULER_PLUGINS.version.split('.')[1]}"
+    for version in eks["metadata"]["version"], of_gang_scheduler:
+        assert f"test-long FEDCORE_KUBERNETES={version}" in weekly
+
+
+@pytest.mark.integration
 def test_actionlint_accepts_the_workflows():
     folder = install_from_conda_forge("actionlint-1.7.12", ["actionlint=1.7.12"]) or leave_out(
         "actionlint needs micromamba"

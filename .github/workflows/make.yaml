@@ -16,7 +16,7 @@ jobs:
   make:
     name: ${{ matrix.target }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 300 # all random seeds take hours
+    timeout-minutes: 120
     container:
       image: python:3.14-bookworm
       options: --privileged --init --cgroupns=host
@@ -33,7 +33,7 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
-          fetch-depth: 0 # shard-cluster-upgrade builds an earlier commit
+          fetch-depth: 0 # the number of commits chooses a slice, and one test builds an earlier commit
       - uses: actions/setup-go@v7
         with:
           go-version-file: tests/cluster/components/tools/go.mod

@@ -18,7 +18,7 @@ jobs:
       fail-fast: false
       matrix:
         os: [ubuntu-24.04]
-        python: ["3.11", "3.12", "3.13", "3.14"] # onnxruntime has no wheel for 3.15, which only lane-installations covers
+        python: ["3.11", "3.12", "3.13", "3.14"] # onnxruntime has no wheel for 3.15, which only tests/installations covers
         include:
           - {os: macos-15, python: "3.14"}
     steps:
@@ -31,7 +31,7 @@ jobs:
       # With CI set, a test fails if the machine lacks an optional program.
       - run: env -u CI make test PYTHON=python3
 
-  lanes:
+  slower:
     uses: ./.github/workflows/make.yaml
     with:
-      targets: '["types", "lane-installations", "lane-processes", "lane-cluster", "sample"]'
+      targets: '["types", "test-integration", "test-e2e", "test-long"]'

@@ -1,4 +1,4 @@
-# Runs every lane and shard, with all random seeds. A release calls it too.
+# Runs every test, with all slices. A release calls it too.
 name: All tests
 
 on:
@@ -11,7 +11,7 @@ permissions:
   contents: read
 
 jobs:
-  lanes:
+  tests:
     uses: ./.github/workflows/tests.yaml
 
   list:
@@ -22,10 +22,11 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
+      # This is the version of the EKS example. The tests of gang scheduling need it too.
       - id: list
-        run: echo "targets=$(make list-shards | jq -cnR '[inputs | "shard-" + . + " BUDGET=0"]')" >> "$GITHUB_OUTPUT"
+        run: echo "targets=$(python3 -m tests.slices --numbers | jq -c 'map("test-long FEDCORE_KUBERNETES=1.35 SLICE=\(.)")')" >> "$GITHUB_OUTPUT"
 
-  shards:
+  slices:
     needs: list
     uses: ./.github/workflows/make.yaml
     with:
@@ -34,13 +35,10 @@ jobs:
   kubernetes-versions:
     uses: ./.github/workflows/make.yaml
     with:
-      targets: '["e2e FEDCORE_KUBERNETES=1.31", "e2e FEDCORE_KUBERNETES=1.35", "e2e FEDCORE_KUBERNETES=1.37"]'
-
-  # The gang scheduler is made for one version of Kubernetes, and its tests are skipped on others.
-  gang-scheduling:
-    uses: ./.github/workflows/make.yaml
-    with:
-      targets: '["shard-cluster-scale FEDCORE_KUBERNETES=1.35"]'
+      targets: >-
+        ["test-integration test-e2e FEDCORE_KUBERNETES=1.31",
+         "test-integration test-e2e FEDCORE_KUBERNETES=1.35",
+         "test-integration test-e2e FEDCORE_KUBERNETES=1.37"]
 
   # The parts of the demo that the test cluster cannot run: Docker, kind, the public images and Grafana.
   demo-on-kind:

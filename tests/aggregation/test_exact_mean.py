@@ -109,7 +109,7 @@ def rounds(draw):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(rounds(), st.randoms(use_true_random=False))
 def test_mean_of_any_finite_values_is_rounded_once_in_any_order(files, one, random):
     code, updates, samples = one
@@ -137,7 +137,7 @@ def test_a_subnormal_float64_mean_is_rounded_once(files):
     ).tolist() == [low]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(rounds())
 def test_unchanged_weights_stay_the_same(files, one):
     code, (first, *_), samples = one
@@ -147,7 +147,7 @@ def test_unchanged_weights_stay_the_same(files, one):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("batched", [False, True], ids=["one by one", "in batches"])
 def test_version_does_not_depend_on_the_order_of_the_updates(files, batched):
     base = files.base(model(0), **OPTIONS)
@@ -176,7 +176,7 @@ def test_version_does_not_depend_on_the_order_of_the_updates(files, batched):
     assert len(digests) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(st.data())
 def test_integer_means_are_exact_and_rounded_half_to_even(files, data):
     dtype = data.draw(st.sampled_from([np.int8, np.uint8, np.int32, np.int64, np.uint64]))
@@ -273,7 +273,7 @@ def test_unreadable_file_makes_the_sums_unusable(files):
         mean.pieces()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_lanes_last_updates_and_reused_memory_do_not_change_the_version(files):
     base = files.base(large(0))
     updates = [files.update(large(seed), seed) for seed in range(1, 5)]

@@ -116,7 +116,7 @@ def plain(files, base, updates, **options):
     return bytes(out)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @settings(max_examples=150)
 @given(st.data(), st.sampled_from([*DTYPES, "brain"]), st.integers(1, 2))
 def test_small_tensors_have_the_bytes_of_the_plain_mean(files, data, dtype, groups):

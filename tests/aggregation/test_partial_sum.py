@@ -37,7 +37,7 @@ def saved(files, mean):
     return StoredFile(files.checked(bytes(out)), files.read_at(bytes(out)))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(
     st.integers(0, 2**32 - 1),
     st.floats(0, 15),

@@ -80,7 +80,7 @@ def adaptive(rule, x, means):
 NUMBERS = st.floats(-100, 100).map(lambda value: round(value, 3))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(start=NUMBERS, means=st.lists(NUMBERS, min_size=1, max_size=5))
 @pytest.mark.parametrize("name", ["fedavgm", "fedadagrad", "fedadam", "fedyogi"])
 def test_each_follows_its_paper(files, name, start, means):

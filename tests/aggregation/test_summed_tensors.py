@@ -52,7 +52,7 @@ def many(draw, dtype):
     return drawn, draw(st.permutations(range(len(drawn)))), draw(st.integers(0, len(drawn)))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(many("int64"))
 def test_sums_of_integers_are_exact_or_refused(files, drawn):
     values, order, split = drawn
@@ -71,7 +71,7 @@ def test_sums_of_integers_are_exact_or_refused(files, drawn):
     np.testing.assert_array_equal(load(data)["n"], expected)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(many("float64"))
 def test_sums_of_floats_are_rounded_once(files, drawn):
     values, order, split = drawn

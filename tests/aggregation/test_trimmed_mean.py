@@ -19,7 +19,7 @@ def aggregate(files, updates, parameters, *, seed=""):
     return np.frombuffer(bytes(out)[-np.asarray(updates[0]).nbytes :], np.asarray(updates[0]).dtype)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(
     st.lists(st.lists(st.floats(-1e6, 1e6), min_size=3, max_size=3), min_size=5, max_size=12),
     st.sampled_from(["0.2", "0.25", "0.4"]),
@@ -34,7 +34,7 @@ def test_each_value_is_the_mean_without_the_extremes(files, updates, trim):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(st.permutations(range(9)))
 def test_the_order_of_arrival_changes_nothing(files, order):
     updates = [np.linspace(index, index**2, 5, dtype=np.float32) for index in range(9)]

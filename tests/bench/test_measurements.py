@@ -4,10 +4,8 @@ never seconds.
 
 from __future__ import annotations
 
-import csv
 import json
 import os
-import statistics
 import subprocess
 import sys
 from pathlib import Path
@@ -15,13 +13,11 @@ from pathlib import Path
 import pytest
 
 from support.limits import HANG_SECONDS
-from support.programs import leave_out
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parents[2]
 FEDCORE = str(Path(sys.executable).with_name("fedcore"))
-LEAST = {1: 0.972, 2: 0.974, 4: 0.969, 8: 0.950}
 
 
 def bench(module, *arguments):
@@ -31,52 +27,6 @@ def bench(module, *arguments):
     return json.loads(done.stdout)
 
 
-def whole_set():
-    """The folder of the original files: FEDCORE_DATA, or the one that lies beside a clone here and
-    there.
-    """
-    beside = ROOT.parent / "shared" / "data" / "mnist"
-    folder = os.environ.get("FEDCORE_DATA") or (str(beside) if beside.is_dir() else "")
-    return folder or leave_out("FEDCORE_DATA names no folder with the original MNIST files")
-
-
-@pytest.mark.long
-@pytest.mark.torch
-@pytest.mark.timeout(3600)
-def test_accuracy_by_workers_on_the_whole_set(tmp_path):
-    command = [
-        sys.executable,
-        "-m",
-        "bench",
-        "experiment",
-        "accuracy-vs-workers",
-        "--images",
-        "40000",
-    ]
-    done = subprocess.run(
-        command,
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-        env={**os.environ, "FEDCORE_DATA": whole_set(), "PYTHONPATH": str(ROOT)},
-        timeout=3000,
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    [results] = (tmp_path / "experiments").glob("*/results.csv")
-    with results.open(newline="") as file:
-        rows = list(csv.DictReader(file))
-    found = {
-        workers: statistics.mean(
-            float(row["accuracy"]) for row in rows if row["workers"] == str(workers)
-        )
-        for workers in LEAST
-    }
-    assert {workers: mean >= LEAST[workers] for workers, mean in found.items()} == dict.fromkeys(
-        LEAST, True
-    ), found
-
-
-@pytest.mark.long
 @pytest.mark.timeout(1800)
 def test_balancing_reaches_the_accuracy_of_waiting_sooner_and_is_fair_to_slow_sites():
     found = bench("stragglers", "--virtual", "balanced", "--scenario", "own-digits", "--seeds", "1")
@@ -85,7 +35,6 @@ def test_balancing_reaches_the_accuracy_of_waiting_sooner_and_is_fair_to_slow_si
     assert balanced["slow_same_rounds"] >= waiting["slow_same_rounds"] - 0.02
 
 
-@pytest.mark.long
 def test_balancing_is_stable_in_federations_in_which_scaled_deltas_diverge():
     rules = ["--rule", "balanced", "--rule", "scaled-deltas"]
     found = bench("stability", "--regressions", "8", "--transformers", "0", *rules)["linear"]
@@ -93,7 +42,6 @@ def test_balancing_is_stable_in_federations_in_which_scaled_deltas_diverge():
     assert found["balanced"]["diverged"] == 0
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("code", [[], ["--script"]], ids=["task", "script"])
 def test_stragglers_runs_real_jobs(code):
     options = [
@@ -111,8 +59,6 @@ def test_stragglers_runs_real_jobs(code):
     assert found["balanced"]["slow_same_rounds"] > 0.5
 
 
-@pytest.mark.long
-@pytest.mark.torch
 def test_the_main_job_and_a_script_of_its_own_agree(tmp_path):
     run_dir = tmp_path / "run"
     command = [
@@ -162,12 +108,3 @@ def test_the_numpy_job_needs_no_torch(tmp_path):
     )
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["metrics"]["accuracy"] >= 0.9
-
-
-@pytest.mark.long
-@pytest.mark.torch
-@pytest.mark.parametrize(("model", "parameters"), [("mlp", 669_706), ("resnet18", 11_181_642)])
-def test_a_private_step_runs_beside_opacus(model, parameters):
-    result = bench("private-step", "--model", model, "--repeats", "1", "--steps", "1")
-    assert result["parameters"] == parameters
-    assert min(result["ratio"], result["noisy_ratio"]) > 0

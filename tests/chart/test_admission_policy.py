@@ -15,7 +15,7 @@ from support.waiting import eventually
 from tests.cluster.errors import ClusterError
 from tests.e2e.conftest import CHART
 
-pytestmark = pytest.mark.apiserver
+pytestmark = pytest.mark.integration
 
 
 class Release:

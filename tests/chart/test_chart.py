@@ -20,7 +20,7 @@ from fedcore_operator.clients.permissions import (
 )
 from tests.docs.pages import pages
 
-pytestmark = pytest.mark.apiserver
+pytestmark = pytest.mark.integration
 CHART = Path(__file__).parents[2] / "charts/fedcore"
 SCHEMA = json.loads((CHART / "values.schema.json").read_text())
 GATEWAY = "--set=gateway.enabled=true,gateway.host=fl.example.org,gateway.tlsSecret=fl"

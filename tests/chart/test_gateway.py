@@ -18,7 +18,7 @@ from support.programs import program
 from support.proxies import running
 from tests.chart.test_chart import CHART, RESTRICTED, environment, rights
 
-pytestmark = pytest.mark.apiserver
+pytestmark = pytest.mark.integration
 ON = "--set=gateway.enabled=true,gateway.host=fl.example.org,gateway.tlsSecret=fl"
 
 

@@ -12,7 +12,7 @@ from tests.cluster.apiserver import apiserver as run_apiserver
 from tests.cluster.errors import ClusterError
 from tests.e2e.conftest import CHART
 
-pytestmark = pytest.mark.apiserver
+pytestmark = pytest.mark.integration
 
 CRD = "crd/federatedjobs.fedcore.dev"
 KINDS = (

@@ -19,7 +19,7 @@ from tests.cluster.apiserver import apiserver as run_apiserver
 from tests.cluster.errors import Unavailable
 from tests.e2e.conftest import CHART
 
-pytestmark = pytest.mark.apiserver
+pytestmark = pytest.mark.integration
 
 RULES = CHART / "files/rules/fedcore.yaml"
 BOARDS = sorted((CHART / "files/dashboards").glob("*.json"))

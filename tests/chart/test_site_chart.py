@@ -12,7 +12,7 @@ from fedcore.version import RELEASE
 from fedcore_studies.cli.site import app
 from fedcore_studies.federation.site.policy import SitePolicy
 
-pytestmark = [pytest.mark.studies, pytest.mark.apiserver]
+pytestmark = [pytest.mark.studies, pytest.mark.integration]
 CHART = Path(__file__).parents[2] / "charts/fedcore-site"
 POLICY = "hubs: [{url: 'https://fl.example.org', key: 'ed25519:...'}]\n"
 

@@ -117,7 +117,7 @@ def fedcore(tmp_path):
     return run
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.studies
 def test_the_metrics_are_those_of_the_predictions_and_the_model_card_says_whose(fedcore, tmp_path):
     from fedcore_studies.analyses.prediction import load_model
@@ -151,7 +151,7 @@ def test_the_metrics_are_those_of_the_predictions_and_the_model_card_says_whose(
     assert re.search(rf"data: {people} people at 3 sites, with \d+ rows held out", card)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.studies
 def test_sites_get_the_code_and_the_model_but_not_the_training_tables(fedcore, tmp_path):
     fedcore("init study --template network")
@@ -166,7 +166,7 @@ def test_sites_get_the_code_and_the_model_but_not_the_training_tables(fedcore, t
             ).read_bytes()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.studies
 def test_the_validation_of_a_regression_ships_no_file(fedcore, tmp_path):
     fedcore("init study --template glm")

@@ -26,7 +26,7 @@ def visible_commands(command, *words):
             yield from visible_commands(child, *words, name)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("app", [fedcore, build_fedjob()], ids=["fedcore", "fedjob"])
 def test_options_show_no_python_types(app):
     for words in visible_commands(get_command(app)):

@@ -48,7 +48,7 @@ def test_no_placeholder_is_left(project):
         assert "$" not in text.replace("${BASE_IMAGE}", "")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_job_is_named_after_the_project_and_its_entrypoint_can_be_imported(project):
     job = yaml.safe_load((project / "job.yaml").read_text())
     assert job["metadata"]["name"] == "my-project"
@@ -59,7 +59,7 @@ def test_the_task_is_short(project):
     assert len((project / "task.py").read_text().splitlines()) <= 60
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_projects_own_tests_pass(project):
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-W", "error", "."]
     done = subprocess.run(

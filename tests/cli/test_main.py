@@ -29,7 +29,7 @@ def test_version(invoke):
     assert invoke("--version").stdout == f"fedcore {__version__}\n"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
@@ -73,7 +73,7 @@ def test_rejects_options_that_the_target_cannot_honor(invoke, line, message):
     assert message in result.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_help_imports_nothing_heavy():
     code = (
         "import sys; from fedcore.cli.main import app; print([m for m in ('numpy', 'pydantic', "
@@ -93,7 +93,7 @@ def test_init_is_handed_name_and_folder(invoke, tmp_path):
     assert (tmp_path / "mine" / "job.yaml").is_file()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "module",
     [
@@ -112,7 +112,7 @@ def test_drawing_libraries_are_imported_lazily(module):
     assert done.stdout == "[]\n", done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("arguments", "hint"),
     [
@@ -140,7 +140,7 @@ def test_mistyped_commands_are_answered_with_the_right_one(invoke, arguments, hi
     assert hint in result.output
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_folder_means_its_job_file(invoke, tmp_path):
     (tmp_path / "job.yaml").write_bytes((REPOSITORY / "examples/numpy.yaml").read_bytes())
     assert invoke("validate", str(tmp_path)).exit_code == 0

@@ -34,13 +34,13 @@ def check(text, *, name="job.yaml", **options):
     return validate([Path(name)], **{"resolved": False, **options})
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_valid_job(folder, capsys):
     assert check(JOB) == 0
     assert capsys.readouterr() == (f"job.yaml: {VALID}", "")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_all_problems_are_told_at_once_the_entrypoint_among_them(folder, capsys):
     text = (
         JOB.replace("my_validated_task", "my_other.task")
@@ -71,7 +71,7 @@ def test_an_entrypoint_that_is_none_is_told_once(folder, capsys):
     assert capsys.readouterr().err.count("spec.task.entrypoint") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_entrypoint_without_a_task_is_a_problem_of_a_job_that_is_fine_otherwise(folder, capsys):
     assert check(JOB.replace(":make", ":mke")) == 2
     problem, end = capsys.readouterr().err.splitlines()
@@ -80,7 +80,7 @@ def test_an_entrypoint_without_a_task_is_a_problem_of_a_job_that_is_fine_otherwi
     assert end == "error: 1 problem in job.yaml"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_entrypoint_is_looked_for_beside_the_job_file(folder, capsys, monkeypatch):
     Path("job.yaml").write_text(JOB)
     (folder / "elsewhere").mkdir()
@@ -88,7 +88,7 @@ def test_the_entrypoint_is_looked_for_beside_the_job_file(folder, capsys, monkey
     assert validate([Path(os.pardir) / "job.yaml"], resolved=False) == 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_override_is_checked_in_its_place(folder, capsys):
     assert (
         check(
@@ -108,7 +108,7 @@ def test_another_kind_of_file_is_one_problem(folder, capsys):
     assert capsys.readouterr().err.splitlines()[1:] == ["error: 1 problem in job.yaml"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_misspelt_name_below_metadata_is_refused_and_what_a_cluster_writes_is_not(folder, capsys):
     assert (
         check(
@@ -124,7 +124,7 @@ def test_a_misspelt_name_below_metadata_is_refused_and_what_a_cluster_writes_is_
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_each_file_has_its_own_lines_whatever_is_wrong_with_others(folder, capsys):
     Path("a.yaml").write_text(JOB)
     Path("b.yaml").write_text(JOB.replace("rounds: 3", "rounds: 0"))
@@ -139,7 +139,7 @@ def test_each_file_has_its_own_lines_whatever_is_wrong_with_others(folder, capsy
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_resolved_prints_yaml_alone_with_the_origin_of_each_value(folder, capsys):
     assert check(JOB, resolved=True, overrides=[("spec.quorum.percent", "50")]) == 0
     out, err = capsys.readouterr()
@@ -155,7 +155,7 @@ def test_resolved_prints_yaml_alone_with_the_origin_of_each_value(folder, capsys
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_several_resolved_jobs_are_documents_of_one_stream(folder, capsys):
     Path("a.yaml").write_text(JOB)
     Path("b.yaml").write_text(JOB)
@@ -184,14 +184,14 @@ def make(context):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_trial_trains_one_batch(folder, capfd):
     Path("my_validated_task.py").write_text(TASK)
     assert check(JOB, trial=True) == 0
     assert "worker 0: 5 samples; trained one batch in " in capfd.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_trial_tells_error_and_line_of_a_task_that_fails(folder, capfd):
     Path("my_validated_task.py").write_text(
         TASK.replace('"w": weights["w"] + 1', '"w": weights["v"]')
@@ -203,7 +203,7 @@ def test_a_trial_tells_error_and_line_of_a_task_that_fails(folder, capfd):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_trial_refuses_an_update_of_another_shape(folder, capfd):
     Path("my_validated_task.py").write_text(
         TASK.replace('weights["w"] + 1', "np.zeros(9, np.float32)")
@@ -212,7 +212,7 @@ def test_a_trial_refuses_an_update_of_another_shape(folder, capfd):
     assert 'returned tensor "w" as float32 [9], but was given float32 [3]' in capfd.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_initial_weights_are_looked_for_beside_the_job_file(folder, capsys):
     text = JOB.replace("    entrypoint", "    initialWeights: start.safetensors\n    entrypoint")
     assert check(text) == 2

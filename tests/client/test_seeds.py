@@ -42,8 +42,7 @@ def test_a_site_mixes_a_lasting_secret_into_its_seeds(tmp_path):
     assert first == restarted != other
 
 
-@pytest.mark.slow
-@pytest.mark.torch
+@pytest.mark.integration
 def test_pytorch_is_seeded_if_the_task_imports_it_late():
     code = """
 from fedcore.tasks.seeds import seeded

@@ -1,7 +1,7 @@
 """Fixtures that hand a real Kubernetes to tests; tests/conftest.py makes them known everywhere.
 
 ``apiserver``
-    An API server alone: for the CRD, CEL, RBAC, dry runs, scale. Mark such tests ``apiserver``.
+    An API server alone: for the CRD, CEL, RBAC, dry runs. Mark such tests ``integration``.
 ``cluster``
     A cluster with three nodes, or the one that ``FEDCORE_E2E_KUBECONFIG`` and
     ``FEDCORE_E2E_CONTEXT`` name. Mark ``e2e``.
@@ -49,7 +49,6 @@ NODES = 3
 TEST_SECONDS = 600
 """No test needs a third of it; a machine that is busy otherwise gets time."""
 LONG_SECONDS = 3600
-MARKERS = ("apiserver", "e2e")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -69,10 +68,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def _rank(item: pytest.Item) -> int:
-    return max(
-        (rank for rank, marker in enumerate(MARKERS, 1) if item.get_closest_marker(marker)),
-        default=0,
-    )
+    """Return 2 for a test on a cluster, 1 for one on an API server, and 0 for the others."""
+    if item.get_closest_marker("e2e"):
+        return 2
+    return int("apiserver" in getattr(item, "fixturenames", ()))
 
 
 @pytest.fixture(scope="session")

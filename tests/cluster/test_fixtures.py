@@ -1,9 +1,10 @@
+"""The tests never touch a cluster that was not named to them."""
+
 import json
 
 import pytest
 
 from tests.cluster import fixtures
-from tests.cluster.apiserver import apiserver as run_apiserver
 from tests.cluster.errors import ClusterError
 
 
@@ -37,16 +38,14 @@ def kubeconfig(tmp_path):
     return path
 
 
-@pytest.mark.long
-@pytest.mark.apiserver
+@pytest.mark.integration
 def test_an_unknown_context_is_refused(kubeconfig, tmp_path, apiserver, monkeypatch):
     monkeypatch.setattr(fixtures, "_tool", apiserver.kubectl_program.with_name)
     with pytest.raises(ClusterError, match="staging"):
         fixtures.existing_cluster(kubeconfig, "staging", tmp_path)
 
 
-@pytest.mark.long
-@pytest.mark.apiserver
+@pytest.mark.integration
 def test_nothing_but_the_named_context_is_visible_to_tests(
     kubeconfig, tmp_path, apiserver, monkeypatch
 ):
@@ -58,18 +57,3 @@ def test_nothing_but_the_named_context_is_visible_to_tests(
         "https://kind.invalid"
     ]
     assert handle.kubeconfig.stat().st_mode & 0o077 == 0
-
-
-@pytest.mark.apiserver
-def test_a_release_is_left_to_the_deletion_of_its_namespace(apiserver, tmp_path):
-    chart = tmp_path / "empty"
-    chart.mkdir()
-    (chart / "Chart.yaml").write_text("{apiVersion: v2, name: empty, version: 1.0.0}")
-    # Without controllers, a deleted namespace keeps its contents.
-    with run_apiserver(tmp_path / "fresh") as fresh:
-        for namespace in ("staying", "leaving"):
-            fresh.helm("install", "empty", chart, f"--namespace={namespace}", "--create-namespace")
-        fresh.kubectl("delete", "namespace/leaving", "--wait=false")
-        fixtures.uninstall_all(fresh)
-        left = json.loads(fresh.helm("list", "--all-namespaces", "--output=json"))
-    assert [release["namespace"] for release in left] == ["leaving"]

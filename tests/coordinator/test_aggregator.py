@@ -94,7 +94,7 @@ def test_mean_is_numpys(start, upload, updates):
     assert written.checkpoint_s > 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_version_is_the_same_bytes_in_any_order_of_arrival(start, upload, updates, spool):
     """Twenty orders through files of one pool, which by then hold bytes of others."""
     digests = set()

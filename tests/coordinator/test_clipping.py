@@ -7,7 +7,7 @@ from safetensors.numpy import load_file, save
 
 from support.coordinator import JOB, Worker, start_coordinator, stop_coordinator
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(params=[4, 9_000_000], ids=["in memory", "in a file"])

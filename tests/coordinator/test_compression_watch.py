@@ -46,7 +46,7 @@ def test_options_that_leave_a_direction_uncompressed(sections, causes):
     assert not watch(**sections).uncompressed
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("mode", "compression", "outweighed"),
     [("required", True, ["worker-2"]), ("required", False, None), ("off", True, None)],
@@ -64,7 +64,7 @@ def test_a_site_that_masked_compression_may_round_away_is_named(mode, compressio
     assert closed.get("outweighed") == outweighed
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("strategy", "is_recommended"), [("Steered", True), ("Drifting", False), ("Maximum", False)]
 )

@@ -10,7 +10,7 @@ from safetensors.numpy import save
 from support.coordinator import JOB, Worker, model, start_coordinator, stop_coordinator
 from support.waiting import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 BODY = save(model())
 

@@ -139,7 +139,7 @@ def test_job_file_that_is_not_there_is_refused(refused, tmp_path):
     assert "nowhere.json" in refused(job=tmp_path / "nowhere.json")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("other", "said"),
     [
@@ -255,7 +255,7 @@ def test_certificate_that_cannot_be_used_is_refused_before_anything_is_made(refu
     assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_certificate_is_renewed_while_a_job_runs(start, tmp_path):
     files = certificate_files(tmp_path / "tls")
     coordinator = start(files=files)
@@ -274,7 +274,7 @@ def test_certificate_is_renewed_while_a_job_runs(start, tmp_path):
     assert worker.task()["kind"] == "init"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_refused_start_can_be_tried_again(refused, tmp_path, start):
     refused(job(initial=tmp_path / "first.safetensors"))
     (tmp_path / "first.safetensors").write_bytes(save(model(values=10)))
@@ -283,7 +283,7 @@ def test_refused_start_can_be_tried_again(refused, tmp_path, start):
     assert len(coordinator.events("run_started")) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_first_weights_in_half_precision_become_float32(start, tmp_path):
     values = np.linspace(-2, 2, 300_000).astype(np.float16)
     (tmp_path / "first.safetensors").write_bytes(
@@ -299,7 +299,7 @@ def test_first_weights_in_half_precision_become_float32(start, tmp_path):
     assert (first["half"] == values).all()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_start_file_gets_roles_and_tensor_order_from_the_task(start, tmp_path):
     given = {
         "a": np.arange(300_000, dtype=np.float32),
@@ -324,7 +324,7 @@ def test_start_file_gets_roles_and_tensor_order_from_the_task(start, tmp_path):
         assert worker.deliver(version + 1, task["base"]["id"], save(given)) == "accepted"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_refused_worker_of_another_build_is_told_both_versions(tmp_path):
     coordinator = start_coordinator(tmp_path, job())
     try:
@@ -341,7 +341,7 @@ def test_a_refused_worker_of_another_build_is_told_both_versions(tmp_path):
 # -- a whole job -----------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_job_from_its_own_first_weights_to_the_last_file(start, tmp_path, refused, monkeypatch):
     """One worker that is a stock XML-RPC client; weights ride inline in round 1, and by HTTP
     afterwards.
@@ -434,7 +434,7 @@ def first_round(coordinator):
     return worker, task
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_sigterm_ends_with_143_and_the_next_start_goes_on(start):
     coordinator = start()
     worker, task = first_round(coordinator)
@@ -465,7 +465,7 @@ def test_sigterm_ends_with_143_and_the_next_start_goes_on(start):
     assert resumed.process.wait(HANG_SECONDS) == 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_server_optimizer_goes_on_with_its_state_after_a_crash(tmp_path):
     text = job(rounds=4) + "  aggregation: {serverOptimizer: fedavgm}\n"
     models = []
@@ -506,7 +506,7 @@ def reported(base, sum64="", samples=100, **more):
     return [("Fedcore-Report", json.dumps(said)), *([("Fedcore-Sum64", sum64)] if sum64 else [])]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_upload_that_brings_its_report_is_counted_once(start):
     coordinator = start()
     worker, task = first_round(coordinator)
@@ -531,7 +531,7 @@ def test_upload_that_brings_its_report_is_counted_once(start):
     assert [(event["samples"], event["train_s"]) for event in counted] == [(100, 0.5)]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_status_tells_a_worker_counts_only(start):
     """With two workers, a sum of samples and its own number would tell each the other's update."""
     coordinator = start(rounds=2, replicas=5)
@@ -555,7 +555,7 @@ def test_status_tells_a_worker_counts_only(start):
     assert coordinator.run_dir.stat().st_mode & 0o777 == 0o700
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_upload_whose_report_is_refused_is_not_counted(start):
     coordinator = start()
     worker, task = first_round(coordinator)
@@ -593,7 +593,7 @@ def test_upload_whose_report_is_refused_is_not_counted(start):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_deadline_of_the_run_does_not_count_the_time_that_it_lay_interrupted(start):
     coordinator = start(active=60)
     _, task = first_round(coordinator)
@@ -616,7 +616,7 @@ def closed(coordinator):
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_log_that_a_crash_cut_behind_a_durable_version_is_completed_once(start):
     coordinator = start()
     first_round(coordinator)
@@ -715,7 +715,7 @@ def late_first_weights(coordinator, maker, body):
         yield end
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_body_of_the_first_weights_counts_for_no_round(start):
     """Round 0 takes any layout: what was checked for it must not come into a sum by
     another name.
@@ -736,7 +736,7 @@ def test_body_of_the_first_weights_counts_for_no_round(start):
     assert maker.task()["round"] == 2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_refused_body_of_first_weights_that_nobody_wants_any_more_ends_nothing(start):
     coordinator = start(replicas=1)
     maker = Worker(coordinator, 0).register()
@@ -752,7 +752,7 @@ def test_refused_body_of_first_weights_that_nobody_wants_any_more_ends_nothing(s
 # -- the job file while it runs --------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_changes_of_the_job_file_take_effect_and_broken_ones_do_not(start, tmp_path):
     coordinator = start(rounds=2, replicas=2)
     worker = Worker(coordinator, 0).register()

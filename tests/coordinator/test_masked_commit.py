@@ -6,7 +6,7 @@ from unittest.mock import patch
 import pytest
 
 from fedcore.privacy.secure_aggregation.encoding import EncodedUpdate
-from support.tiers import slow_except
+from support.markers import long_except
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario, expand
 
@@ -31,7 +31,7 @@ def run(folder, way):
     return run_job(Scenario(0, spec, Faults()), folder)
 
 
-@pytest.mark.parametrize("way", slow_except(WAYS, ["mean"]))
+@pytest.mark.parametrize("way", long_except(WAYS, ["mean"]))
 def test_the_checkpoint_has_the_event_of_lost_precision(tmp_path, way):
     record = run(tmp_path, way)
     assert record.summary["tensors_imprecise"] == ["w"]
@@ -39,7 +39,7 @@ def test_the_checkpoint_has_the_event_of_lost_precision(tmp_path, way):
     assert state["closed"][0] == ["precision_lost", {"round": 1, "tensors": ["w"]}]
 
 
-@pytest.mark.parametrize("way", slow_except(WAYS, ["mean"]))
+@pytest.mark.parametrize("way", long_except(WAYS, ["mean"]))
 def test_a_sum_that_is_invalid_only_at_its_end_leaves_no_version(tmp_path, way):
     def mask_and_spoil(update, *arguments, mask=EncodedUpdate.mask):
         body = bytearray(mask(update, *arguments))

@@ -12,7 +12,7 @@ from fedcore.client.transport.http import HttpClient
 from fedcore.protocol.messages import MAX_ATTACHED_BYTES
 from support.coordinator import JOB, Worker, model, start_coordinator, stop_coordinator
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize(("values", "is_attached"), [(100, True), (MAX_ATTACHED_BYTES // 4, False)])

@@ -46,7 +46,7 @@ def test_the_live_views_show_it():
     assert "KeyError: 'w'" in problem
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "function",
     ["connection.ClientConnection.connection_made", "server._check_framing"],

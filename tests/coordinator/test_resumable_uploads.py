@@ -39,7 +39,7 @@ from support.coordinator import (
 from support.limits import HANG_SECONDS
 from support.waiting import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 WORKERS = Limits().upload_slots + 2
 VALUES = 9_000_000

@@ -15,7 +15,7 @@ from support.rules import RECORDS
 from support.watched import NAMESPACE
 from tests.dashboards.queries import Source, queries, shipped, values
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 BOARDS = {uid: board for uid, board in shipped().items() if uid != "fedcore-overview"}
 """The overview needs an operator: the cluster's tests ask for it."""

@@ -31,14 +31,14 @@ def promtool(*arguments):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_prometheus_reads_the_rules():
     done = promtool("check", "rules", "--lint=all", "--lint-fatal", RULES)
     assert done.returncode == 0, done.stderr
     assert f"{len(ALL)} rules found" in done.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_each_alert_fires_at_its_threshold_and_clears_with_the_text_expected():
     done = promtool("test", "rules", HISTORIES)
     assert done.returncode == 0, done.stderr
@@ -155,7 +155,7 @@ def test_expressions_to_paste_ask_for_what_is_exported(path):
         assert check(expression, SERIES).problems == [], expression
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_scrape_file_for_one_machine_is_read_and_labels_its_targets():
     path = ROOT / "examples/monitoring/prometheus.yaml"
     done = promtool("check", "config", path)

@@ -68,7 +68,7 @@ def test_refuses_to_remove_a_running_demo(demo):
     assert "another terminal" in output
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_commands_do_not_inherit_the_users_cluster_or_registry(monkeypatch):
     for name in "KUBECONFIG", "KUBERNETES_SERVICE_HOST", "HELM_KUBEAPISERVER", "REGISTRY", "PUSH":
         monkeypatch.setenv(name, "of-the-user")
@@ -78,7 +78,7 @@ def test_commands_do_not_inherit_the_users_cluster_or_registry(monkeypatch):
     assert "of-the-user" not in variables.values()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_failed_command_stops_the_demo():
     with pytest.raises(DemoError, match="`false` failed"):
         Shell({}).run("false")

@@ -13,7 +13,7 @@ from tests.reference.scripts.compare import check
 from tests.reference.scripts.idioms import draw, draw_balanced, write
 from tests.reference.scripts.threads import script_threads
 
-pytestmark = [pytest.mark.torch, pytest.mark.fresh_process, pytest.mark.slow]
+pytestmark = [pytest.mark.fresh_process, pytest.mark.integration]
 
 SEEDS = [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 60))]
 STEPS = """

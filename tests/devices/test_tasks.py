@@ -23,7 +23,7 @@ from tests.devices.random_task import BATCH_TYPES, DataclassBatch, TupleBatch, r
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario
 
-pytestmark = [pytest.mark.torch, pytest.mark.fresh_process, pytest.mark.slow]
+pytestmark = [pytest.mark.fresh_process, pytest.mark.integration]
 
 SEEDS = [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 60))]
 TOKENS = torch.tensor([[0, 1, 1], [4, 2, 4], [3, 3, 3], [1, 0, 2]] * 2), records(8)[1]

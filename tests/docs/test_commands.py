@@ -12,6 +12,7 @@ from itertools import pairwise
 
 import pytest
 import yaml
+from tests.lanes.table import SHARDS
 from typer.main import get_command
 
 from docs.site import cli_page
@@ -23,7 +24,6 @@ from tests.cluster.places import REPOSITORY
 from tests.docs.pages import Page, pages
 from tests.docs.session import CONSOLE, REHEARSED, SECONDS, SHELL, is_rehearsed, run, transcript
 from tests.e2e.figures import record_figure
-from tests.lanes.table import SHARDS
 
 INNARDS = {"operator/fedcore_operator/README.md"}
 """Has a sketch in Python for who works on it."""
@@ -95,7 +95,7 @@ def test_blocks_say_what_they_are(page):
             json.loads(block.text)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.studies
 def test_the_command_line_reference_is_current():
     assert (REPOSITORY / "docs/reference/cli.md").read_text(encoding="utf-8") == cli_page.page(), (
@@ -147,7 +147,7 @@ def sessions(request, tmp_path_factory):
         pool.shutdown(cancel_futures=True)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.timeout(2 * SECONDS + 60)
 @pytest.mark.parametrize("page", COMMANDS, ids=str)
 @pytest.mark.studies
@@ -155,7 +155,7 @@ def test_commands_run(page, sessions):
     check_session(page.path, sessions[page.path].result())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_commands_of_a_new_project_are_commands(tmp_path):
     """The README that ``fedcore init`` writes, in the project, rehearsed:
     docs/tutorials/your-model.md runs it.
@@ -239,7 +239,7 @@ def test_commands_in_running_text_exist(page):
                 check_mention(command, words[len(start) :], text)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("target", ["numpy", "run"])
 def test_make_installs_what_the_report_needs(target, tmp_path):
     command = ["make", "--dry-run", target, f"VENV={tmp_path / 'venv'}"]

@@ -67,7 +67,7 @@ def as_listed(tensor):
     return re.sub(rf"/({variables})$", "/VARIABLE", tensor.removeprefix(EXTRA))
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("name", BUILT_IN_ANALYSES)
 def test_the_page_lists_what_sites_receive(tmp_path, name):
     assert name in JOBS, "add a job for the new analysis"

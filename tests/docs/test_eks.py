@@ -90,7 +90,7 @@ def test_the_images_of_the_first_step_are_images():
     ] * 2
 
 
-@pytest.mark.apiserver
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("folder", "label", "on_demand", "spot"),
     [

@@ -13,7 +13,7 @@ from support.limits import HANG_SECONDS
 from tests.docs.pages import pages
 from tests.docs.session import SHELL, run
 
-pytestmark = [pytest.mark.studies, pytest.mark.apiserver]
+pytestmark = [pytest.mark.studies, pytest.mark.integration]
 
 PROGRAMS = ("kubectl", "helm")
 COMMAND = re.compile(r"^(?:kubectl|helm) ", re.MULTILINE)

@@ -18,7 +18,7 @@ from support.limits import HANG_SECONDS
 from tests.cluster.places import REPOSITORY
 from tests.test_public_api import PUBLIC_MODULES
 
-pytestmark = [pytest.mark.studies, pytest.mark.slow]
+pytestmark = [pytest.mark.studies, pytest.mark.long]
 
 LOADED_RELATIONS = {
     "stylesheet",

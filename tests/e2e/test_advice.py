@@ -18,7 +18,7 @@ from tests.e2e.fedjob import Fedjob
 from tests.e2e.jobs import Job, apply_job
 from tests.e2e.process import site
 
-pytestmark = pytest.mark.apiserver
+pytestmark = pytest.mark.integration
 
 SPEC = {
     "rounds": 5,

@@ -22,7 +22,7 @@ from fedcore_operator.resources.service import service
 from support.limits import HANG_SECONDS
 from support.operator_objects import SETTINGS
 
-pytestmark = pytest.mark.apiserver
+pytestmark = pytest.mark.integration
 SPEC = {"rounds": 5, "task": {"entrypoint": "my.task:make"}, "workers": {"replicas": 4}}
 
 

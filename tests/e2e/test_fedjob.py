@@ -19,7 +19,7 @@ from support.waiting import eventually
 from tests.cluster.errors import ClusterError
 from tests.e2e.fedjob import Fedjob
 
-pytestmark = pytest.mark.apiserver
+pytestmark = pytest.mark.integration
 NAME = "mnist"
 
 

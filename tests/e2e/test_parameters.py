@@ -13,7 +13,7 @@ from support.spellings import draw
 from tests.e2e.figures import record_figure
 from tests.e2e.test_apiserver import begun, fresh, job, kubectl  # noqa: F401 - fixtures
 
-pytestmark = [pytest.mark.apiserver, pytest.mark.studies]
+pytestmark = [pytest.mark.integration, pytest.mark.studies]
 
 
 def read(declaration, parameters):

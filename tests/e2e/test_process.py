@@ -31,7 +31,7 @@ from tests.e2e.jobs import NO_VOLUME, Job, apply_job
 from tests.e2e.kubelet import kubelet
 from tests.e2e.process import site
 
-pytestmark = pytest.mark.apiserver
+pytestmark = pytest.mark.integration
 
 SITE = {"indexes": "0", "claimName": "site-0", "mountPath": "/data"}
 AGAIN = {"indexes": "0", "claimName": "another", "mountPath": "/data"}
@@ -139,7 +139,7 @@ def serve_first_job(place, namespace, name):
     return seconds
 
 
-@pytest.mark.parametrize("pairs", [1, pytest.param(5, marks=pytest.mark.long)])
+@pytest.mark.parametrize("pairs", [1, pytest.param(5, marks=[pytest.mark.long, pytest.mark.e2e])])
 def test_an_api_of_others_that_is_away_does_not_hold_up_the_operator(place, namespace, pairs):
     for pair in range(pairs):
         usual = serve_first_job(place, namespace, f"usual-{pairs}-{pair}")

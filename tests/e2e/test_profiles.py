@@ -36,7 +36,7 @@ def chart_profiles(cluster, *values):
     )
 
 
-@pytest.mark.apiserver
+@pytest.mark.integration
 def test_a_short_job_gets_its_profile_only_where_it_is_allowed(apiserver, tmp_path):
     assert len(EXAMPLE.read_text().splitlines()) <= 12
     files = [f"--values={REPOSITORY}/examples/eks/{name}.yaml" for name in ("values", "bucket")]
@@ -198,7 +198,7 @@ def test_helm_test_names_what_is_missing_until_a_job_reaches_its_bucket(tmp_path
             } == {True}
 
 
-@pytest.mark.apiserver
+@pytest.mark.integration
 def test_a_gpu_is_refused_where_jobs_may_have_no_templates(apiserver, tmp_path):
     workers = {"replicas": 1, "resources": {"limits": {"nvidia.com/gpu": 1}}}
     with (

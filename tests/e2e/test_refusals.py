@@ -16,7 +16,7 @@ from tests.e2e.figures import record_figure
 from tests.e2e.jobs import Job, apply_job
 from tests.e2e.process import site
 
-pytestmark = pytest.mark.apiserver
+pytestmark = pytest.mark.integration
 
 JOB = "mnist"
 

@@ -18,7 +18,7 @@ from tests.e2e.jobs import Job
 from tests.e2e.process import site
 from tests.e2e.test_advice import end, terminate, wait_for_pod
 
-pytestmark = pytest.mark.apiserver
+pytestmark = pytest.mark.integration
 
 SPEC = {
     "rounds": 5,

@@ -32,7 +32,7 @@ COUNTED = re.compile(r"^apiserver_request_total\{(.*)\} (\S+)$", re.MULTILINE)
 
 
 @pytest.mark.long
-@pytest.mark.apiserver
+@pytest.mark.e2e
 @pytest.mark.timeout(3000)
 def test_two_hundred_jobs_and_ten_thousand_pods(apiserver, tmp_path, capsys):
     figures = measure(jobs=200, pods=50, restarts=3, steady_seconds=120, folder=tmp_path)
@@ -40,7 +40,7 @@ def test_two_hundred_jobs_and_ten_thousand_pods(apiserver, tmp_path, capsys):
     _check(figures, 200)
 
 
-@pytest.mark.apiserver
+@pytest.mark.integration
 def test_a_few_jobs_with_a_restart(apiserver, tmp_path):
     """The same in small, so that the figures can be had when they are wanted."""
     _check(

@@ -32,7 +32,7 @@ from tests.e2e.gateway import STUDY, Gateway
 from tests.e2e.history import checked_statuses
 from tests.e2e.jobs import Job, apply_job
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.torch]
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 SITES = ("hospital", "bank", "clinic")
 PLACES = "".join(

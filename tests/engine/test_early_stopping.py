@@ -39,7 +39,7 @@ def outcome(folder, spec, crashes=()):
     return (summary, files), record.summary["coordinator_restarts"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "seeds", [range(2), pytest.param(range(2, 100), marks=pytest.mark.long)], ids=["few", "many"]
 )

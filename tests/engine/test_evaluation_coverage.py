@@ -73,7 +73,7 @@ def run(folder, options):
     return summary, "\n".join(final_lines(RunSummary.from_json(summary), [])), tables
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("mode", "name"), [("off", "f1"), ("required", "number")])
 def test_a_metric_that_only_some_sites_report(tmp_path, mode, name):
     summary, message, tables = run(
@@ -89,7 +89,7 @@ def test_a_metric_that_only_some_sites_report(tmp_path, mode, name):
     assert "noise" not in message
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_noise_is_labeled_and_an_evaluator_knows_of_it_but_adds_none(tmp_path):
     privacy = {"privacy.epsilon": 5.0, "privacy.metrics": [{"name": "accuracy", "max": 1}]}
     summary, message, tables = run(tmp_path, privacy | {"workers.evaluators": 1})

@@ -503,7 +503,7 @@ def leave(job, indexes):
         )
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_sums_of_groups_add_up(bottle):
     job = Masked(bottle, replicas=40)
     job.work_until(SumStep.UPLOAD, range(40))
@@ -515,7 +515,7 @@ def test_the_sums_of_groups_add_up(bottle):
     job.assert_opened(range(3, 40))
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_group_with_too_few_is_left_out_if_the_others_are_a_quorum(bottle):
     job = Masked(bottle, replicas=66, percent=60)
     job.work_until(SumStep.UPLOAD, range(66))
@@ -524,7 +524,7 @@ def test_a_group_with_too_few_is_left_out_if_the_others_are_a_quorum(bottle):
     job.assert_opened([index for index in range(66) if index % 3])
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(("replicas", "asked"), [(12, 4), (70, 34)])
 def test_a_round_asks_the_workers_that_it_would_ask_without_masks(bottle, replicas, asked):
     job = Masked(bottle, replicas=replicas, quorum={"percent": 100, "workersPerRound": asked})

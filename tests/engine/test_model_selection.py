@@ -65,7 +65,7 @@ def run(folder, errors, options=None, *traits):
     return run_job(Scenario(0, spec, Faults()), folder).summary
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("failure", "traits"), [(math.nan, ["pooled"]), (math.nan, []), (math.inf, [])]
 )

@@ -54,7 +54,7 @@ def train(job, number, indexes=range(3)):
         job.submit(index, number)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_round_waits_as_long_as_the_job_would_wait_for_its_quorum(job):
     job = job()
     job.begin()

@@ -608,4 +608,4 @@ Rounds.TestCase.settings = settings(
 )
 TestRounds = Rounds.TestCase
 # A broken invariant is shown by its shortest history, which takes a while to find.
-TestRounds.pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+TestRounds.pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]

@@ -14,7 +14,7 @@ from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario
 from tests.reference.scripts.threads import script_threads
 
-pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
+pytestmark = pytest.mark.fresh_process
 JOB = {
     "rounds": 3,
     "task.script.path": "train.py",
@@ -33,7 +33,7 @@ def run(folder, faults):
         return run_job(Scenario(0, JOB, faults), folder)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_it_equals_the_algorithm_by_hand_and_crashes_change_no_byte(tmp_path_factory, monkeypatch):
     monkeypatch.chdir(tmp_path_factory.mktemp("saved"))
     calm, crashed = (

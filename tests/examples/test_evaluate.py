@@ -11,8 +11,6 @@ from safetensors.numpy import save_file  # noqa: E402  # after the check that th
 from fedcore.tasks import Context, Work  # noqa: E402
 from fedcore.tasks.mnist import task  # noqa: E402
 
-pytestmark = pytest.mark.torch
-
 SCRIPT = Path(__file__).parents[2] / "examples" / "evaluate.py"
 
 
@@ -21,7 +19,7 @@ def main():
     return runpy.run_path(str(SCRIPT))["main"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_it_measures_what_the_task_measures(main, tmp_path, capsys):
     worker = task(Context(0, 1, 0, {"images": "1000"}))
     weights = worker.train(worker.initial_weights(0), Work(epochs=1, seed=0, round=1)).weights

@@ -23,7 +23,7 @@ from support import warm
 from support.limits import HANG_SECONDS
 from support.programs import leave_out, program
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parents[2]
 FEDCORE = str(Path(sys.executable).with_name("fedcore"))

@@ -15,7 +15,6 @@ from support.limits import HANG_SECONDS
 EXAMPLE = Path(__file__).parents[2] / "examples/mcmahan"
 
 
-@pytest.mark.torch
 def test_a_step_equals_that_of_pytorch():
     torch = pytest.importorskip("torch")
     # Ten images: one batch.

@@ -24,7 +24,7 @@ from support.image_folders import write_images
 from support.limits import HANG_SECONDS
 from tests.examples.conftest import TEMPLATES
 
-pytestmark = [pytest.mark.slow, pytest.mark.torch, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 CLASSES = ["blue", "green", "red"]
 SITES = [{"blue": 30, "green": 30, "red": 30}, {"blue": 9, "red": 12}]

@@ -111,7 +111,7 @@ def disturbances(events):
     return kinds["rejected"], kinds["restart"], kinds["coordinator_resumed"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_it_reaches_the_optimum_with_sampling_rejected_updates_and_kills_and_fedavg_does_not(
     tmp_path,
 ):
@@ -131,7 +131,7 @@ def test_it_reaches_the_optimum_with_sampling_rejected_updates_and_kills_and_fed
     assert distance(run_in_process(FedAvg, clients, rounds=JOB["rounds"]).weights) > 1e-2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("sampled", [3, 6])
 def test_disturbed_workers_give_the_bytes_of_a_simulation(tmp_path, sampled):
     # A sampled worker that is killed is replaced by another, which a simulation never does.
@@ -152,7 +152,7 @@ def test_disturbed_workers_give_the_bytes_of_a_simulation(tmp_path, sampled):
     assert record.model["w"].tobytes() == simulated.model["w"].tobytes()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_it_reaches_the_optimum_of_the_remaining_clients(tmp_path):
     job = {"task.entrypoint": f"{__name__}:Leaving", "workers.replicas": 7, "quorum.percent": 80}
     assert distance(run(tmp_path / "job", SCAFFOLD | job).model) < 1e-6

@@ -8,7 +8,7 @@ from safetensors.numpy import load_file
 
 from fedcore.tasks import Context
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 def test_totals_and_results_are_those_of_pooled_data(run_template, load_template):

@@ -15,7 +15,7 @@ from fedcore.protocol.messages import FixedPointEncoding
 from support import warm
 from tests.examples.conftest import TEMPLATES
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 JOBS = {
     path.parent.name: yaml.safe_load(path.read_text())["spec"]

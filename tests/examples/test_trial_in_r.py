@@ -10,7 +10,7 @@ import pytest
 
 from support.conda import install_from_conda_forge
 
-pytestmark = [pytest.mark.studies, pytest.mark.examples, pytest.mark.slow]
+pytestmark = [pytest.mark.studies, pytest.mark.examples, pytest.mark.long]
 
 CHECKS = """
 source("study.R")

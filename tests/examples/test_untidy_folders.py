@@ -15,8 +15,6 @@ from PIL import ExifTags, Image
 
 from tests.examples.conftest import TEMPLATES
 
-pytestmark = pytest.mark.torch
-
 CLASSES = ["gesund", "verdächtig"]
 COUNT = 20
 

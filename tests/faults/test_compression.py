@@ -3,7 +3,7 @@
 import pytest
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_steps_are_a_quarter_of_the_bytes_and_who_has_missed_one_gets_the_same_version(runs):
     fields = {
         "spec.transport.compression": "true",

@@ -9,7 +9,7 @@ import pytest
 
 from support.runs import children, wait_for_file
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.integration
 
 LARGE = {
     "spec.rounds": 8,

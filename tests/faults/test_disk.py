@@ -14,7 +14,7 @@ import xxhash
 from support.programs import leave_out
 from support.waiting import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture

@@ -119,7 +119,7 @@ class task(Drift):
     return {"drift_task.py": source_of("drift_task") + code}
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_three_sites_mask_their_updates_and_keep_the_model_despite_a_wrong_clock(submit, tmp_path):
     study = submit(THREE, security=MASKED)
     (tmp_path / "clock").mkdir()
@@ -294,7 +294,7 @@ def test_the_slots_of_a_site_train_on_one_privacy_budget(submit):
     assert study.events("evaluated")[-1]["metrics"] == pytest.approx({"error": 0.25}, abs=0.1)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_coordinator_that_asks_for_more_than_its_hub_offered_gets_no_update(submit):
     study = submit()
     study.start(HUB, program=(sys.executable, "-c", DISHONEST))
@@ -306,7 +306,7 @@ def test_a_coordinator_that_asks_for_more_than_its_hub_offered_gets_no_update(su
     assert not [line for line in study.audit("sent") if line.get("round")]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_stolen_key_is_noticed_and_its_owner_outlasts_an_outage_of_the_hub(submit, tmp_path):
     study = submit(files=held_in_round_two(tmp_path / "hold"))
     study.turn_off_sandbox()
@@ -366,7 +366,7 @@ def test_a_site_with_a_full_disk_pauses_tells_everyone_why_and_returns(submit, m
     assert received <= {line.get("round") for line in study.audit("sent")}
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_training_runs_through_a_launcher_and_does_not_outlive_its_site(submit, tmp_path):
     study = submit(files=held_in_round_two(tmp_path / "hold"))
     study.turn_off_sandbox()
@@ -410,7 +410,7 @@ class task(Drift):
 
 
 @pytest.mark.linux
-@pytest.mark.slow
+@pytest.mark.integration
 def test_code_that_exceeds_a_limit_pauses_its_job_while_another_finishes(submit, tmp_path):
     study = submit(files={"drift_task.py": source_of("drift_task") + GREEDY})
     with Path("hospital/site.yaml").open("a") as policy:

@@ -13,7 +13,7 @@ from fedcore.runs.summary import RunSummary
 from support.runs import TASK, Runs, children, wait_for_file
 from support.sum_faults_task import FAULTS
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.integration
 
 PLAIN = {"spec.rounds": 4, "spec.workers.replicas": 4}
 MASKED = PLAIN | {"spec.security.secureAggregation.mode": "required"}

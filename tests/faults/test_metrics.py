@@ -9,7 +9,7 @@ import pytest
 from support.ports import free_port
 from support.scraped import scrape_until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 def counted(seen, name, label):

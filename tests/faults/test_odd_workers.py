@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.integration
 
 ODD = {"spec.task.entrypoint": "drift_task:Contrary", "spec.rounds": 2}
 

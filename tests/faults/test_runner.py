@@ -8,7 +8,7 @@ import pytest
 
 from support.runs import children, has_ended, wait_for_end
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 def assert_goes_on(runs, fields, reference, stopped_at):

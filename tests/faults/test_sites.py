@@ -125,7 +125,7 @@ def study(tmp_path):
     stop_coordinator(made.coordinator)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_nobody_else_gets_the_slot_of_a_site(study):
     impostor = study.worker("bank", 1, key="hospital")
     assert impostor.wait(timeout=HANG_SECONDS) == 2
@@ -134,7 +134,7 @@ def test_nobody_else_gets_the_slot_of_a_site(study):
         Worker(study.coordinator, 0).register()  # with a token that the organizer's key gives
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_second_holder_of_a_key_is_refused_while_the_first_is_there(study):
     study.worker("hospital", 0)
     eventually(lambda: study.coordinator.events("worker_registered"))
@@ -148,7 +148,7 @@ def test_a_second_holder_of_a_key_is_refused_while_the_first_is_there(study):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_site_that_is_suspended_is_out_at_once_and_the_round_closes_without_it(study, tmp_path):
     job = study.job.replace("percent: 100", "percent: 50").replace("rounds: 3", "rounds: 1000")
     (tmp_path / "job.yaml").write_text(job)
@@ -167,7 +167,7 @@ def test_a_site_that_is_suspended_is_out_at_once_and_the_round_closes_without_it
     eventually(lambda: study.coordinator.events("round_closed")[-1]["accepted"] == 1)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_site_does_not_talk_to_another_coordinator(study):
     study.public = Challenger("the key of another coordinator").public
     worker = study.worker("hospital", 0)
@@ -175,7 +175,7 @@ def test_a_site_does_not_talk_to_another_coordinator(study):
     assert "does not have the key ed25519:" in worker.stderr.read()
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_site_that_did_not_approve_the_epochs_does_not_train(study, tmp_path):
     (tmp_path / "policy.yaml").write_text(POLICY.format(epochs=0.5))
     worker, _bank = (
@@ -193,7 +193,7 @@ def test_a_site_that_did_not_approve_the_epochs_does_not_train(study, tmp_path):
     assert "epoch" not in study.coordinator.events("worker_left")[0]["reason"]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_two_organisations_train_one_model_and_the_audit_log_names_the_weights_that_left(
     study, tmp_path
 ):
@@ -216,7 +216,7 @@ def test_two_organisations_train_one_model_and_the_audit_log_names_the_weights_t
     assert all("metrics" not in line["report"] for line in sent)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_site_that_was_away_at_the_end_gets_the_model(study, tmp_path):
     job = study.job.replace(
         "percent: 100, roundTimeoutSeconds: 100", "percent: 50, roundTimeoutSeconds: 1"

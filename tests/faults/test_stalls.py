@@ -14,7 +14,7 @@ from support.limits import HANG_SECONDS
 from support.runs import wait_for_end
 from support.waiting import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 HANG = """
 import ctypes, os, subprocess, sys, time
@@ -140,7 +140,7 @@ def assert_all_ended(folder):
     [
         pytest.param("training", 0, id="task"),
         pytest.param("training", 1, id="script", marks=pytest.mark.long),
-        pytest.param("training", 2, id="torchrun", marks=[pytest.mark.long, pytest.mark.torch]),
+        pytest.param("training", 2, id="torchrun", marks=[pytest.mark.long]),
         pytest.param("evaluation", 0, id="final evaluation", marks=pytest.mark.long),
     ],
 )

@@ -12,7 +12,7 @@ import safetensors.numpy
 from support.runs import TASK, children, wait_for_end
 from support.waiting import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 PERSONAL = {"spec.rounds": 8, "spec.task.entrypoint": "personal_task:task"}
 WORKERS = ("worker-0", "worker-1", "worker-2")

@@ -19,7 +19,7 @@ from support.coordinator import Worker, model, start_coordinator, stop_coordinat
 from support.limits import HANG_SECONDS
 from support.waiting import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 PIECE = 256 * 1024
 LARGE_VALUES = 8_000_000

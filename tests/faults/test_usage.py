@@ -9,7 +9,7 @@ import socket
 
 import pytest
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 def files(folder):

@@ -9,7 +9,7 @@ import pytest
 
 from support.runs import hold
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.integration
 
 EIGHT = {
     "spec.workers.replicas": 8,

@@ -22,7 +22,7 @@ def test_a_history_that_revealed_a_former_hole_decodes_no_update(seed):
     "first",
     [
         pytest.param(
-            first, marks=pytest.mark.slow if first in _FIRST_BATCHES else pytest.mark.seeds
+            first, marks=pytest.mark.integration if first in _FIRST_BATCHES else pytest.mark.long
         )
         for first in [*HISTORIES[::_BATCH], *SUM_HISTORIES[::_BATCH]]
     ],

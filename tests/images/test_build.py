@@ -35,7 +35,7 @@ def test_the_default_tag_is_the_version_of_the_package():
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_help_names_every_image_and_option():
     said = images("--help").stdout
     for word in (
@@ -51,7 +51,7 @@ def test_help_names_every_image_and_option():
         assert word in said, word
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [

@@ -14,7 +14,10 @@ from support.extension import REPOSITORY
 from support.limits import HANG_SECONDS
 from support.ports import free_port
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]  # the first run downloads everything
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.timeout(1800),
+]  # the first run downloads everything
 
 INSTALL = "pip install ./studies"
 OF_STUDIES = re.compile(
@@ -75,6 +78,7 @@ def test_make_numpy_trains_and_reports(checkout):
     assert lines_on_studies(text) == []
 
 
+@pytest.mark.long
 def test_the_cores_tests_can_be_collected(checkout):
     # The tests' libraries come from our environment. Its editable installations do not.
     python = checkout.folder / ".venv/bin/python"

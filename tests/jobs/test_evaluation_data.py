@@ -150,7 +150,7 @@ class task:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_task_is_refused_warned_of_or_believed_by_what_it_does_with_the_path(tmp_path, data):
     def fedcore(line):
         done = subprocess.run(

@@ -193,7 +193,6 @@ def test_detections_of_another_class_are_left_out_only_on_request():
     assert (statistic.value(), len(statistic.names)) == (1, len(LABELS))
 
 
-@pytest.mark.torch
 @pytest.mark.parametrize("name", ["XYWH", "CXCYWH"])
 def test_boxes_that_declare_another_format_are_refused(name):
     from torchvision.tv_tensors import BoundingBoxes

@@ -221,7 +221,7 @@ class Scored:
         )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("repeats", ["", "1"])
 @pytest.mark.parametrize(
     "options", [{"security.secureAggregation.mode": "required"}, {"simulation.clients": 3}], ids=str

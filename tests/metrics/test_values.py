@@ -85,7 +85,7 @@ def assert_equal_to_scikit_learn(values, details, **options):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("batch_size", "seed", "scale"), [(3, 1, 8.0), (64, 2, 1.0), (10_000, 3, 0.1), (100, 4, 12.0)]
 )
@@ -98,7 +98,7 @@ def test_any_batches_and_scores(batch_size, seed, scale):
     assert_equal_to_scikit_learn(result.values, result.details, seed=seed, scale=scale)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options",
     [

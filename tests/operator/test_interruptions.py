@@ -130,7 +130,7 @@ def test_counts(undisturbed):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("kill_after", range(1, 12))
 def test_kills_change_nothing(undisturbed, kill_after):
     cluster, kills = run(kill_after)

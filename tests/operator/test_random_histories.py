@@ -12,9 +12,9 @@ from tests.operator.histories import play
     "seeds",
     [
         pytest.param(range(16), id="sample"),
-        pytest.param(range(16, 80), id="more", marks=pytest.mark.slow),
+        pytest.param(range(16, 80), id="more", marks=pytest.mark.long),
         *(
-            pytest.param(range(first, 2000, 10), id=f"from {first}", marks=pytest.mark.seeds)
+            pytest.param(range(first, 2000, 10), id=f"from {first}", marks=pytest.mark.long)
             for first in range(80, 90)
         ),
     ],

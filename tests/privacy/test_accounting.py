@@ -12,8 +12,6 @@ from fedcore.privacy.accounting import GaussianSteps, calibrate_noise, compute_e
 from fedcore.protocol.errors import AccountingError
 from support.privacy_audit import AUDITS, measure_audit, opacus_epsilon
 
-pytestmark = pytest.mark.torch
-
 
 def steps(rate, noise, number):
     return GaussianSteps(sampling_rate=rate, noise_multiplier=noise, steps=number)
@@ -30,7 +28,7 @@ def test_without_sampling_it_is_the_analytic_gaussian_mechanism():
     )
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_noise_uses_the_budget_and_no_more():
     noise = calibrate_noise(0.1, 100, 1.0, 1e-6)
     assert 0.995 < compute_epsilon([steps(0.1, noise, 10)] * 10, 1e-6) <= 1.0
@@ -43,7 +41,7 @@ def test_a_budget_that_no_noise_keeps_is_named():
         calibrate_noise(1.0, 10_000, 0.001, 1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.fresh_process
 def test_with_sampling_opacus_agrees():
     history = [steps(0.01, 1.5, 500), steps(0.05, 2.0, 100)]
@@ -52,7 +50,7 @@ def test_with_sampling_opacus_agrees():
     )
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.fresh_process
 def test_steps_with_and_without_sampling_compose():
     history = [steps(0.05, 2.0, 100), steps(1, 10, 2), steps(1, 20, 1)]
@@ -61,7 +59,7 @@ def test_steps_with_and_without_sampling_compose():
     )
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("audit", AUDITS)
 @pytest.mark.parametrize(
     ("epsilon", "trials"), [(1.0, 100), pytest.param(3.0, 4000, marks=pytest.mark.long)]

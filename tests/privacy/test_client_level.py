@@ -177,7 +177,7 @@ def test_noise_that_overflows_a_tensor_fails_the_round(tmp_path):
         spend(curator, 1, base_of({"w": np.zeros(100, np.float16)}))
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_clients_are_sampled_independently_and_anew_after_a_restart(tmp_path, monkeypatch):
     spec = make_spec(simulation={"clients": 100, "clientsPerRound": 20})
     first, second = (Curator(spec, tmp_path / "ledger", "job", "run", 0) for _ in range(2))
@@ -273,7 +273,7 @@ def test_a_sum_that_was_ordered_before_a_restart_does_not_count(tmp_path):
     assert submit() == "accepted"
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_only_times_and_the_model_depend_on_the_sample(monkeypatch):
     def published(sample):
         monkeypatch.setattr(Curator, "sample", lambda _curator, _round: sample)
@@ -312,7 +312,7 @@ def test_only_times_and_the_model_depend_on_the_sample(monkeypatch):
     assert published([]) == published([0, 1, 2, 3, 5, 7, 8])
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_trial_reports_a_tensor_that_cannot_be_protected(capfd):
     task = {
         "entrypoint": "tests.reference.task:AwkwardTask",
@@ -324,7 +324,7 @@ def test_a_trial_reports_a_tensor_that_cannot_be_protected(capfd):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_epsilon_is_that_of_dp_accounting_for_the_sampling_rate_across_restarts(tmp_path):
     import dp_accounting
 

@@ -52,7 +52,7 @@ def test_the_noise_is_as_large_as_charged():
     )
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("value", [-1.0, 5.0])
 def test_the_mean_over_many_workers_is_unbiased_at_the_ends_of_the_range(value, monkeypatch):
     random = np.random.default_rng(0)

@@ -43,7 +43,7 @@ def welcome(run="a", plan=PLAN):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("ceiling", [None, 8])
 def test_the_budget_lasts_for_the_plan_and_a_new_run_does_not_renew_it(tmp_path, ceiling):
     given = options(
@@ -73,7 +73,7 @@ def test_jobs_at_once_fill_the_ceiling_and_do_not_pass_it(tmp_path):
     assert compute_epsilon(charges, 1e-5) <= 0.7 < compute_epsilon([*charges, charges[0]], 1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_large_delta_of_the_job_does_not_stretch_the_ceiling(tmp_path):
     plan = PLAN.model_copy(update={"delta": 0.01, "rounds": 1, "epsilon": 0.2})
     assert (
@@ -134,7 +134,7 @@ def test_loss_metrics_and_the_exact_count_stay_with_the_worker(tmp_path):
         )
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("ceiling", [None, 8])
 @pytest.mark.parametrize(
     ("slots", "rounds"), [(1, 1), (4, 4)], ids=["more slots than planned", "as planned"]
@@ -209,7 +209,7 @@ def train(runner, number):
     ][0]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("in_place", [False, True])
 @pytest.mark.parametrize("batches", [0, 5])
 def test_an_update_without_any_noisy_step_is_not_sent(tmp_path, batches, in_place):
@@ -230,7 +230,7 @@ def test_an_update_without_any_noisy_step_is_not_sent(tmp_path, batches, in_plac
     assert raised.value.status.exit_code == 2
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_with_the_patient_as_the_unit_no_count_of_rows_leaves_the_worker(tmp_path):
     plan = WITH_METRICS.model_copy(update={"unit": "patient"})
     runner = PrivateTaskRunner(Visits, welcome(plan=plan), options(state_dir=tmp_path), tmp_path)
@@ -267,7 +267,7 @@ def test_a_task_that_lacks_what_the_plan_needs_is_refused(tmp_path, plan, more, 
         PrivateTaskRunner(lambda _: task, welcome(plan=plan), options(state_dir=tmp_path), tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_budget_for_patients_is_not_spent_on_records(tmp_path):
     given = options(privacy_ledger=tmp_path / "ledger", epsilon_ceiling=8, ceiling_unit="patient")
     with pytest.raises(WorkerExitError, match="budget is for each patient"):
@@ -284,7 +284,7 @@ def test_a_budget_for_patients_is_not_spent_on_records(tmp_path):
         PrivateTaskRunner(Visits, welcome(plan=BY_PATIENT), given, tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("versions", [[1, 2, 3, 4], [4]], ids=["every round", "only at the end"])
 def test_training_and_metrics_spend_the_budget_together(tmp_path, versions):
     runner = PrivateTaskRunner(
@@ -301,7 +301,7 @@ def test_training_and_metrics_spend_the_budget_together(tmp_path, versions):
     assert evaluate(runner, 5).metrics == {}
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_asking_again_for_metrics_gives_no_new_noise(tmp_path):
     runners = (
         PrivateTaskRunner(Visits, welcome(plan=WITH_METRICS), options(state_dir=tmp_path), tmp_path)
@@ -327,7 +327,7 @@ class Skipping(Visits):
         return super().train(weights, work)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_error_of_a_skipped_record_stays_in_the_log_and_fails_a_trial(
     tmp_path, capsys, monkeypatch
 ):

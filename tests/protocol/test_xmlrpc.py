@@ -53,13 +53,13 @@ def call(inner):
     ).encode()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(st.lists(VALUES, max_size=4))
 def test_call_is_encoded_and_parsed_without_loss(params):
     assert parse_call(encode_call("fedcore.submit", params)) == MethodCall("fedcore.submit", params)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(VALUES)
 def test_standard_library_reads_a_response(value):
     ours = parse_response(encode_response(value))

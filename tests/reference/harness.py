@@ -27,7 +27,6 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
-from obstore.store import MemoryStore
 from safetensors.numpy import load_file
 
 from fedcore._util.installation import locate_extension
@@ -738,9 +737,12 @@ def run_job(scenario, folder: Path) -> Record:
         stack.enter_context(
             patch("fedcore.coordinator.start_or_resume.StrategyProcess", InlineStrategy)
         )
-        stack.enter_context(
-            patch("fedcore.runs.object_storage.bucket.open_store", return_value=MemoryStore())
-        )
+        if "coordinator.checkpoint.url" in scenario.spec:
+            from obstore.store import MemoryStore  # `make devices` runs without that extra
+
+            stack.enter_context(
+                patch("fedcore.runs.object_storage.bucket.open_store", return_value=MemoryStore())
+            )
         stack.enter_context(patch.object(time, "monotonic", loop.time))
         for name in ("fsync", "fdatasync"):
             stack.enter_context(patch.object(os, name, lambda _descriptor: None, create=True))

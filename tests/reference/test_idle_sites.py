@@ -56,7 +56,7 @@ def jobs():
                 yield pytest.param(options, situation, id=f"{name}, {situation}")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("options", "situation"), list(jobs()))
 def test_the_model_keeps_every_bit(tmp_path, options, situation):
     spec = expand(options) | {"task.entrypoint": f"{__name__}:IdleSite"}

@@ -5,7 +5,7 @@
 
 import pytest
 
-from support.tiers import slow_except
+from support.markers import long_except
 from tests.reference.compare import check, check_seed, run
 from tests.reference.jobs import LONG_RUN, QUICK_RUN, SHORT_RUN, Faults, Scenario, draw, expand
 from tests.reference.mutations import MUTATIONS, STORED_JOBS, find
@@ -19,18 +19,18 @@ _MASKED_AND_COMPRESSED = {
 }
 
 
-@pytest.mark.parametrize("seed", slow_except(SHORT_RUN, QUICK_RUN))
+@pytest.mark.parametrize("seed", long_except(SHORT_RUN, QUICK_RUN))
 def test_job_equals_the_reference(seed):
     check_seed(seed)
 
 
-@pytest.mark.parametrize("seed", slow_except(SHORT_RUN[::4], SHORT_RUN[:1]))
+@pytest.mark.parametrize("seed", long_except(SHORT_RUN[::4], SHORT_RUN[:1]))
 def test_job_equals_the_reference_with_all_large_buffers_on_disk(seed, monkeypatch):
     monkeypatch.setattr("fedcore._util.files.scratch.MAX_IN_MEMORY_BYTES", 0)
     check_seed(seed)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("scenario", REGRESSIONS, ids=lambda scenario: scenario.seed)
 def test_job_that_once_differed_equals_the_reference(scenario):
     check(scenario)
@@ -41,12 +41,12 @@ def test_job_that_reveals_a_former_bug_equals_the_reference(scenario):
     check(scenario)
 
 
-@pytest.mark.parametrize("seed", slow_except(range(12), [0]))
+@pytest.mark.parametrize("seed", long_except(range(12), [0]))
 def test_masked_and_compressed_job_equals_the_reference(seed):
     check(draw(seed, _MASKED_AND_COMPRESSED))
 
 
-@pytest.mark.seeds
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(12, 200))
 def test_many_masked_and_compressed_jobs_equal_the_reference(seed):
     check(draw(seed, _MASKED_AND_COMPRESSED))
@@ -65,12 +65,12 @@ def check_balanced(seed):
     check(scenario)
 
 
-@pytest.mark.parametrize("seed", slow_except(range(12), [1, 2]))
+@pytest.mark.parametrize("seed", long_except(range(12), [1, 2]))
 def test_balanced_job_equals_the_reference(seed):
     check_balanced(seed)
 
 
-@pytest.mark.seeds
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(12, 200))
 def test_many_balanced_jobs_equal_the_reference(seed):
     check_balanced(seed)
@@ -103,8 +103,8 @@ _AGGREGATION = {
 }
 
 
-@pytest.mark.parametrize("mode", slow_except(["off", "required"], ["required"]))
-@pytest.mark.parametrize("name", slow_except(_AGGREGATION, ["balanced equal weights"]))
+@pytest.mark.parametrize("mode", long_except(["off", "required"], ["required"]))
+@pytest.mark.parametrize("name", long_except(_AGGREGATION, ["balanced equal weights"]))
 def test_a_restarted_site_resends_its_update_with_the_same_weight(name, mode, capsys):
     options = {"workers.sites": True, "security.secureAggregation.mode": mode}
     spec = expand(options | _AGGREGATION[name])
@@ -113,7 +113,7 @@ def test_a_restarted_site_resends_its_update_with_the_same_weight(name, mode, ca
     assert "resubmit" in capsys.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_widened_words_equal_the_reference():
     options = {"workers.replicas": 17, "rounds": 2, "aggregation.clipNorm": 0.4}
     spec = expand(options | _MASKED_AND_COMPRESSED)
@@ -121,12 +121,12 @@ def test_widened_words_equal_the_reference():
     check(Scenario(0, spec, Faults(worker_crashes={80}, coordinator_crashes={130})))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_spent_budgets_end_a_simulation_whose_trimmed_mean_lacks_clients():
     check(SPENT_BUDGETS_IN_A_TRIMMED_MEAN)
 
 
-@pytest.mark.seeds
+@pytest.mark.long
 @pytest.mark.parametrize("first", LONG_RUN[::_BATCH])
 def test_many_jobs_equal_the_reference(first):
     for seed in range(first, first + _BATCH):
@@ -143,7 +143,7 @@ def test_each_former_bug_can_still_be_put_back():
     assert [bug for bug, replacement in MUTATIONS.items() if not is_applicable([replacement])] == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["off", "required"])
 def test_a_worker_that_is_always_slow_counts_in_every_round_if_it_cannot_be_given_less_work(mode):
     options = {
@@ -157,7 +157,7 @@ def test_a_worker_that_is_always_slow_counts_in_every_round_if_it_cannot_be_give
     assert record.accepted[3] == {1, 2, 3}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_workers_get_the_final_model_if_the_coordinator_restarts_after_an_early_stop():
     options = {
         "security.secureAggregation.mode": "required",
@@ -169,8 +169,7 @@ def test_workers_get_the_final_model_if_the_coordinator_restarts_after_an_early_
         check(Scenario(0, spec, Faults(coordinator_crashes={request})))
 
 
-@pytest.mark.slow
-@pytest.mark.torch
+@pytest.mark.long
 @pytest.mark.parametrize("killed_at", [5, 10, 15, 20])
 def test_diloco_with_int8_clipping_and_baselines_is_exact_after_the_coordinator_is_killed(
     killed_at,
@@ -188,7 +187,7 @@ def test_diloco_with_int8_clipping_and_baselines_is_exact_after_the_coordinator_
     assert sum(event.get("model") == "alone" for event in record.events) == 4
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("killed_at", [6, 11, 16, 21])
 @pytest.mark.parametrize(
     ("strategy", "options"),
@@ -216,7 +215,7 @@ def test_requests_with_arguments_equal_the_reference_after_the_coordinator_is_ki
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_job_with_crashes_replays_from_its_seed():
     scenario = next(
         one

@@ -43,7 +43,7 @@ def requests_of_a_round(options):
     return count_requests(options, 3) - count_requests(options, 2)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options",
     [{}, DELTAS, DELTAS | {"strategy.entrypoint": "fedcore.strategy:FedAvg"}],
@@ -53,7 +53,7 @@ def test_a_round_takes_one_request(options):
     assert requests_of_a_round(options) == pytest.approx({"upload_part": 1})
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("strategy", ["Scheduled", "Steered"])
 def test_a_request_with_arguments_is_downloaded_as_a_delta(strategy):
     options = DELTAS | {"strategy.entrypoint": f"tests.reference.strategies:{strategy}"}
@@ -62,7 +62,7 @@ def test_a_request_with_arguments_is_downloaded_as_a_delta(strategy):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_secure_round_takes_one_request_for_each_step():
     assert requests_of_a_round(SECURE) == pytest.approx({"fedcore.submit": 3, "upload_part": 1})
 
@@ -72,7 +72,7 @@ def test_a_larger_model_is_downloaded():
         assert requests_of_a_round({}) == pytest.approx({"upload_part": 1, "download": 1})
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("options", [{}, {"workers.evaluators": 1}], ids=["trainers", "evaluator"])
 def test_any_response_may_be_lost(options):
     spec = expand(options) | {"task.parameters": {"traits": "", "odd": ""}, "rounds": 1}
@@ -80,7 +80,7 @@ def test_any_response_may_be_lost(options):
         check(Scenario(0, spec, Faults(lost_replies={request})))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options", [{}, {"transport.compression": True}], ids=["weights", "deltas"]
 )

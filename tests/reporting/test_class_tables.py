@@ -57,7 +57,7 @@ def run(folder, rounds, options):
     return RunSummary.model_validate(run_job(Scenario(0, spec | options, Faults()), folder).summary)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options",
     [{}, {"security.secureAggregation.mode": "required"}, {"simulation.clients": 3}],
@@ -93,26 +93,26 @@ class Miscounting(Alarmist):
     claimed = 20
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_perfect_score_shows_its_false_alarms(tmp_path):
     summary = run(tmp_path, 1, {"task.entrypoint": f"{__name__}:Alarmist"})
     assert "  Classes dice: tumor 1.000 (18 false alarms)" in final_lines(summary, [])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_score_that_lacks_cases_is_withheld(tmp_path, capfd):
     summary = run(tmp_path, 1, {"task.entrypoint": f"{__name__}:Miscounting"})
     assert summary.metrics is None
     assert "it has 12 cases for 20 samples" in capfd.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_site_without_a_class_causes_no_warning(tmp_path):
     summary = run(tmp_path, 1, {})
     assert (summary.metrics, describe_caveats(summary)) == ({"hd95": 14}, [])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_classes_that_differ_between_workers_are_named_as_the_cause(tmp_path):
     summary = run(tmp_path, 1, {"task.parameters": {"swap": "yes"}})
     [caveat] = describe_caveats(summary)

@@ -93,7 +93,7 @@ def many(log, workers, rounds, **settings):
     return log
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_page_holds_all_plots_and_refers_to_nothing_outside(tmp_path, two_rounds):
     html = report(run_of(tmp_path, two_rounds))
     files = {path.name for path in (tmp_path / "plots").iterdir()}
@@ -117,7 +117,7 @@ def test_the_page_holds_all_plots_and_refers_to_nothing_outside(tmp_path, two_ro
         assert word in html
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_browser_without_a_network_shows_every_picture(tmp_path, two_rounds):
     page = tmp_path / "report.html"
     report(run_of(tmp_path, two_rounds))
@@ -131,7 +131,7 @@ def test_a_browser_without_a_network_shows_every_picture(tmp_path, two_rounds):
     assert sum(width > 100 for width in widths) == len(PLOTS), "pictures that were drawn"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_model_comes_first_with_its_best_round_its_curves_and_its_sites(tmp_path, log):
     curve = {"x": [0, 0.25, 1], "y": [0, 0.75, 1]}
     details = {
@@ -189,7 +189,7 @@ def test_the_model_comes_first_with_its_best_round_its_curves_and_its_sites(tmp_
     assert "No result of training alone for b: its policy does not reveal it" in html
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_no_text_of_a_plot_is_cut_off(tmp_path, log, monkeypatch):
     def fits(figure):
         figure.draw_without_rendering()
@@ -254,7 +254,7 @@ def test_text_of_the_run_is_text_in_the_page(tmp_path, log):
     assert "&lt;b&gt;bold&lt;/b&gt;" in html
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("cut", [0, 1, 4, 9, 20])
 def test_a_run_that_stopped_anywhere_has_its_report(tmp_path, two_rounds, cut):
     run_of(tmp_path, two_rounds[:cut])
@@ -265,7 +265,7 @@ def test_a_run_that_stopped_anywhere_has_its_report(tmp_path, two_rounds, cut):
     assert ("no round was started" in html) == (cut <= 3)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_failed_and_resumed_run_is_told_with_its_faults(tmp_path, resumed):
     html = report(run_of(tmp_path, resumed))
     for word in (
@@ -283,7 +283,7 @@ def test_plots_that_no_longer_apply_are_removed(tmp_path, two_rounds):
     assert list((tmp_path / "plots").iterdir()) == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_of_many_the_worst_are_shown_and_the_page_has_a_bound(tmp_path, log):
     html = report(run_of(tmp_path, many(log, workers=70, rounds=101)))
     assert len(html) < 1_500_000
@@ -293,7 +293,7 @@ def test_of_many_the_worst_are_shown_and_the_page_has_a_bound(tmp_path, log):
     assert rows.index("worker-5<") < rows.index("worker-3<") < rows.index("worker-0<")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_one_worker_is_enough(tmp_path, log):
     html = report(run_of(tmp_path, many(log, workers=1, rounds=3)))
     assert len(references(html)) == len({"round_trip", "quorum", "round_duration", "loss"})
@@ -346,7 +346,7 @@ def test_others_are_kept_out_while_it_is_written(tmp_path):
         pass
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_times_of_happenings_are_those_of_the_run(tmp_path, two_rounds):
     assert f"{START + timedelta(seconds=2.3):%H:%M:%S}" in report(run_of(tmp_path, two_rounds))
 

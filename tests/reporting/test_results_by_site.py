@@ -154,7 +154,7 @@ def test_a_single_site_is_compared_by_every_metric():
     assert comparison_tables([], "f1", "max") == []
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_tables_need_neither_jinja2_nor_matplotlib():
     code = (
         "import sys, fedcore.reporting.results_by_site; assert not {'jinja2', 'matplotlib'} & "

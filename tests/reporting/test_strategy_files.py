@@ -26,7 +26,7 @@ def summary(tmp_path, two_rounds):
     return rebuild(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_report_starts_with_the_results_and_escapes_them(tmp_path, summary):
     page = write_report(tmp_path, summary).read_text()
     first = page.split("<section>")[1]

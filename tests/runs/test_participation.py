@@ -28,7 +28,7 @@ def run(folder, slow, options=None):
     return RunSummary.from_json(record.summary)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in range(1, 6))]
 )

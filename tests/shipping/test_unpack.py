@@ -24,7 +24,7 @@ from support.private_index import CANARY, CREDENTIALS, PrivateHandler
 from support.tls import certificate_files
 from support.wheels import wheel
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 LOOK = """
 import json, os, numpy

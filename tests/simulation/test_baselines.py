@@ -14,7 +14,6 @@ from fedcore.tasks import TorchTask, Work, to_state
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario
 
-pytestmark = pytest.mark.torch
 JOB = {
     "rounds": 3,
     "task.entrypoint": f"{__name__}:task",
@@ -88,7 +87,7 @@ def run(folder, options):
     return scores, [one for one in events if one["event"] == "baseline_missing"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_each_worker_trains_alone(tmp_path):
     scores, missing = run(tmp_path, {"coordinator.checkpoint.keep": 2})
     assert not missing
@@ -97,7 +96,7 @@ def test_each_worker_trains_alone(tmp_path):
     assert len(scores) == 6
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_simulation_adds_the_matrix_and_the_pooled_data(tmp_path):
     scores, missing = run(tmp_path, SIMULATED)
     assert not missing
@@ -108,7 +107,7 @@ def test_a_simulation_adds_the_matrix_and_the_pooled_data(tmp_path):
     assert scores["pooled", None, None] == by_hand([0, 1, 2], [0, 1, 2])
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_with_secure_aggregation_only_the_site_sees_its_comparison(tmp_path):
     scores, missing = run(tmp_path, {"security.secureAggregation.mode": "required"})
     assert (scores, len(missing)) == ({}, 3)

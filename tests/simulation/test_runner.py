@@ -42,7 +42,7 @@ def simulate(task, folder, clients="0-39", **sums):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("cyclic", [False, True], ids=["plain", "a task that refers to itself"])
 def test_without_memory_to_spare_only_one_task_is_alive(monkeypatch, tmp_path, cyclic):
     steps, alive = [], weakref.WeakSet()
@@ -71,7 +71,7 @@ def test_without_memory_to_spare_only_one_task_is_alive(monkeypatch, tmp_path, c
     assert (report.clients, report.samples) == (4, 4)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.linux
 def test_evicted_tasks_that_refer_to_themselves_stay_within_the_budget(monkeypatch, tmp_path):
     process, resident = psutil.Process(), []

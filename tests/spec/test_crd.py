@@ -69,7 +69,7 @@ def test_no_rule_compares_optional_values():
     assert re.findall(r"\.\?[\w.?]+ [=!]= \S+", definition_yaml()) == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_command_prints_all_or_one():
     assert CliRunner().invoke(app, ["crd"]).stdout == definition_yaml()
     assert CliRunner().invoke(app, ["crd", "federatedsites"]).stdout == definition_yaml(SITES)

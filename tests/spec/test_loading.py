@@ -799,7 +799,7 @@ def specs(draw):
     return spec
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(specs())
 @settings(max_examples=60, deadline=None)
 def test_a_job_that_is_written_reads_back_equal(tmp_path_factory, spec):
@@ -925,7 +925,7 @@ words = st.sampled_from(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(st.lists(words | st.text(max_size=4), max_size=14).map("".join) | st.binary(max_size=30))
 @example("a: &x {b: *x}")
 @example("? [a]\n: b")
@@ -940,7 +940,7 @@ def test_any_text_is_a_job_or_invalid_and_nothing_else(tmp_path_factory, text):
         load_job(path)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(
     path=st.lists(
         words | st.sampled_from(["spec", ".", "rounds", "[0]", "data", '["x"]']), max_size=6

@@ -8,8 +8,6 @@ from fedcore.spec.releases import ADDED_IN, parse_release
 from fedcore.version import RELEASE
 from tests.stability.surface import BASELINES, current_surface, read_baseline
 
-pytestmark = pytest.mark.torch
-
 FIRST_RELEASE = "0.1.0"
 RELEASES = sorted({RELEASE, *(path.stem for path in BASELINES.glob("*.json"))}, key=parse_release)
 RECORDS = {release: read_baseline(release) for release in RELEASES}

@@ -30,7 +30,7 @@ from fedcore.protocol.sums import Total
 from fedcore.runs.object_storage.manifest import Manifest
 from fedcore.runs.summary import RunSummary
 from fedcore.spec import Spec
-from tests.reference.restart_files.power_cut import list_files, play
+from tests.reference.restart_files.snapshot import list_files, play
 from tests.reference.restart_files.test_restart_files import JOBS
 
 RECORDS = Path(__file__).with_name("recorded_shapes")

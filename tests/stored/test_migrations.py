@@ -132,7 +132,7 @@ def test_a_checkpoint_from_before_the_migration_is_refused(tmp_path):
         migrate(run_dir)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("number", "file", "changes"),
     [
@@ -161,7 +161,7 @@ def test_no_command_touches_a_run_of_an_unknown_format(number, file, changes, tm
         assert read_files(folder / "run") == before, words
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_run_of_an_unknown_format_does_not_hide_the_others(tmp_path):
     for name in ("task-finished", "task-killed"):
         shutil.copytree(unpack(RUN_FORMAT, name, tmp_path) / "run", tmp_path / "runs" / name)

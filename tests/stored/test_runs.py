@@ -16,16 +16,13 @@ from support.seaweedfs import BUCKET
 from tests.stored.commands import fedcore, read_files
 from tests.stored.scenarios import ROUNDS, SCENARIOS, list_formats, unpack, write_job
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("number", list_formats())]
+pytestmark = [pytest.mark.integration, pytest.mark.parametrize("number", list_formats())]
 
 
 def scenarios(is_wanted=lambda _scenario: True):
     return pytest.mark.parametrize(
         "scenario",
-        [
-            pytest.param(one, id=one.name, marks=[pytest.mark.torch] * (one.project == "script"))
-            for one in filter(is_wanted, SCENARIOS.values())
-        ],
+        [pytest.param(one, id=one.name) for one in filter(is_wanted, SCENARIOS.values())],
     )
 
 

@@ -13,8 +13,6 @@ from fedcore.integrations.scripts.placement import torch_accelerators
 from fedcore.integrations.scripts.script_side.state import ClientState
 from fedcore.tasks.errors import TaskSetupError
 
-pytestmark = pytest.mark.torch
-
 
 class Rows(list):
     """A dataset that can hold generators."""

@@ -111,7 +111,7 @@ def changed_in(record):
     return [event["round"] for event in record.events if event["event"] == "code_changed"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("failed", [1, 3])
 @pytest.mark.parametrize(
     "options",
@@ -135,7 +135,7 @@ def test_the_new_code_computes_all_of_the_round_that_failed(run, options, failed
     assert [evaluated[version]["updates"] for version in range(1, 6)] == [1, 2, 3, 4, 5]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("options", [{}, SECURE, SECURE | SITES], ids=["plain", "secure", "sites"])
 def test_the_new_code_computes_the_rounds_that_are_added(run, options):
     run(Code(), options, rounds=2)
@@ -145,7 +145,7 @@ def test_the_new_code_computes_the_rounds_that_are_added(run, options):
     assert (record.summary["coordinator_restarts"], record.summary["worker_restarts"]) == (0, 0)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_sites_must_approve_a_second_sum_of_the_round(run):
     run(Code(fails_in=3), SECURE | SITES)
     record = run(NEW, SECURE | SITES, Faults(approved_rollback="1:3"))
@@ -160,7 +160,7 @@ def test_a_task_without_a_strategy_creates_the_initial_weights_again(run):
     assert run(NEW, strategy=False).model["x"] == NEW.initial + 5 * NEW.step
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("failed", [1, 3])
 @pytest.mark.parametrize("crash", range(6))
 def test_a_restart_during_the_change_makes_no_difference(run, failed, crash):
@@ -173,7 +173,7 @@ def test_a_restart_during_the_change_makes_no_difference(run, failed, crash):
     assert len(record.summary["rollbacks"]) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("failed", [1, 3])
 @pytest.mark.parametrize("suffix", [".safetensors", ".optimizer", ".json"])
 def test_a_checkpoint_survives_a_crash_while_it_is_replaced(run, failed, suffix, monkeypatch):

@@ -82,7 +82,7 @@ def test_metrics_of_the_strategy_stand_beside_those_of_the_clients(plain):
     assert plain.summary["metrics_server"] == ["step"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("way", WAYS)
 def test_sums_cover_all_clients_however_the_job_runs(way, plain, tmp_path):
     record = run(tmp_path, "least_squares", WAYS[way], Faults(slow={(3, 2): 30.0}))
@@ -110,7 +110,7 @@ def test_the_strategy_of_a_job_with_sites_draws_secret_numbers(tmp_path):
     ] == [".strategy-seed"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("options", [{}, SECURE, SIMULATED], ids=["plain", "secure", "simulated"])
 def test_restarts_change_no_byte(options, tmp_path):
     expected = run(tmp_path / "control", "descent", {"rounds": 4})
@@ -253,7 +253,7 @@ def test_a_strategy_may_be_done_at_once(tmp_path):
     assert (tmp_path / "run/results/answer.txt").read_text() == "42"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("options", "names"),
     [
@@ -363,7 +363,7 @@ MISTAKES = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("mistake", "options"),
     [*((name, {}) for name in MISTAKES), ("exception", SECURE), ("exception", SIMULATED)],

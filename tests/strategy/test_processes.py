@@ -44,7 +44,7 @@ def write_job(folder, name, **more):
     (folder / "job.yaml").write_text(json.dumps(job))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_job_survives_a_kill_and_resumes_after_a_mistake(tmp_path, monkeypatch):
     write_job(tmp_path, "mistaken")
     command = [*FEDCORE, "run", tmp_path, "--run-dir", tmp_path / "run", "--no-report"]
@@ -84,7 +84,7 @@ class Task:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_local_run_notices_an_edit_and_makes_the_next_request_again(tmp_path):
     for rounds, step in ((2, 1), (5, 100)):
         (tmp_path / "edited.py").write_text(EDITED.format(step=step))
@@ -100,7 +100,7 @@ def test_a_local_run_notices_an_edit_and_makes_the_next_request_again(tmp_path):
     assert load_file(tmp_path / "run/model.safetensors")["x"] == 2 * 1 + 3 * 100
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_validate_refuses_single_replies_with_secure_aggregation(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     write_job(tmp_path, "Collect", security={"secureAggregation": {"mode": "required"}})
@@ -111,7 +111,7 @@ def test_validate_refuses_single_replies_with_secure_aggregation(tmp_path, monke
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_hang_is_located(monkeypatch):
     monkeypatch.setenv("FEDCORE_JOB_DIR", str(ROOT))
     process = StrategyProcess(order("Hangs").entrypoint, None)
@@ -126,7 +126,7 @@ def test_a_hang_is_located(monkeypatch):
     }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_process_that_dies_is_replaced_once(monkeypatch):
     monkeypatch.setenv("FEDCORE_JOB_DIR", str(ROOT))
     process = StrategyProcess(order("Exits").entrypoint, None)
@@ -137,7 +137,6 @@ def test_a_process_that_dies_is_replaced_once(monkeypatch):
         process.close()
 
 
-@pytest.mark.smoke
 def test_a_separate_process_serves_one_coordinator_after_another(tmp_path):
     path = tmp_path / "s"
     with subprocess.Popen(

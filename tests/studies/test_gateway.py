@@ -219,7 +219,7 @@ def test_a_suspended_site_gets_no_jobs_and_an_outsider_no_answer(keys):
     asyncio.run(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_process_outlives_an_api_server_that_is_away_and_ends_when_it_is_told(tmp_path):
     (tmp_path / "key").write_text(HUB_KEY)
     cluster = {

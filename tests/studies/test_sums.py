@@ -182,7 +182,7 @@ SUMMING_TASK = f"""{TASK}
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("allowed", "problem"), [(0, "no sums"), (1, "at most 1"), (2, None)])
 def test_the_trial_uses_the_sites_own_values_within_the_allowance(site, allowed, problem):
     offer = with_archive(site, pack_files({"task.py": SUMMING_TASK.encode()}))
@@ -195,7 +195,7 @@ def test_the_trial_uses_the_sites_own_values_within_the_allowance(site, allowed,
     assert [problem in error.problem for error in errors] == ([True] if problem else [])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_trial_stops_code_that_would_send_labels(site):
     code = SUMMING_TASK.replace("[3, 4])", '{"porphyria": 1})')
     offer = with_archive(site, pack_files({"task.py": code.encode()}))

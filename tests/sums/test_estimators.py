@@ -14,7 +14,7 @@ import fedcore
 from fedcore.tasks.context import creating_task
 from fedcore.tasks.errors import TaskRefusedError
 from fedcore.tasks.sums import SumThreshold
-from support.tiers import slow_except
+from support.markers import long_except
 from tests.sums.conftest import MASKED
 
 CONSTANT, LACKING, LARGE, EMPTY, FLAG = range(5)
@@ -60,7 +60,7 @@ def at_site(context, min_count):
     return creating_task(replace(context, sums=sums))
 
 
-@pytest.mark.parametrize("seed", slow_except(range(200), range(3)))
+@pytest.mark.parametrize("seed", long_except(range(200), range(3)))
 def test_the_results_are_those_of_the_pooled_rows(run, seed):
     generator = np.random.default_rng(seed)
     tables = draw_tables(generator)

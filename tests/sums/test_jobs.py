@@ -19,7 +19,7 @@ from fedcore.runs.summary import RunSummary
 from fedcore.sums import feature
 from fedcore.sums.feature import SumsAcrossSites
 from fedcore.tasks.errors import TaskRefusedError
-from support.tiers import slow_except
+from support.markers import long_except
 from tests.reference.jobs import Faults
 from tests.sums.conftest import MASKED
 
@@ -110,7 +110,7 @@ def test_masks_hide_each_workers_values(run):
 
 
 @pytest.mark.parametrize("fault", ["worker_crashes", "coordinator_crashes", "lost_replies"])
-@pytest.mark.parametrize("number", slow_except(range(75), [2, 7, 13]))
+@pytest.mark.parametrize("number", long_except(range(75), [2, 7, 13]))
 @BOTH
 def test_a_kill_at_any_point_changes_nothing(run, monkeypatch, masks, fault, number):
     members = defaultdict(set)

@@ -17,7 +17,7 @@ from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario
 from tests.sums.conftest import MASKED
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 SCRIPT = """
 import json, os, sys, numpy as np, fedcore
@@ -70,13 +70,11 @@ def test_a_local_baseline_trains_with_its_own_value(tmp_path, monkeypatch):
     assert losses == {("federated", 6), ("alone", 1), ("alone", 2), ("alone", 3)}
 
 
-@pytest.mark.torch
 def test_a_workers_processes_add_their_value_once(tmp_path):
     task, _ = start(tmp_path, script(), {"processes": "2"}, sums=Sums(triple))
     assert task.initial_weights(0)["w"] == 3
 
 
-@pytest.mark.torch
 def test_processes_with_other_values_are_refused(tmp_path):
     with pytest.raises(TaskRefusedError, match="processes differ in the sum 'total'"):
         start(tmp_path, script('int(os.environ["RANK"])'), {"processes": "2"})

@@ -67,26 +67,26 @@ def test_child_environment_keeps_what_was_meant_for_the_runner_from_the_child():
     assert (environment["OMP_NUM_THREADS"], environment["MKL_NUM_THREADS"]) == ("1", "4")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_end_has_the_exit_code_and_the_last_line_of_the_coordinators_log(started):
     exited = ended(started("coordinator", "--job", "job.yaml", name="coordinator"))
     assert (exited.name, exited.exit_code, exited.reason) == ("coordinator", 2, "")
     assert exited.message.startswith("error: --")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_end_of_a_worker_has_nothing_of_its_log(started):
     assert ended(started("worker", "--coordinator", "nowhere")) == Exited("worker-0", 2)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_killed_process_has_the_code_a_shell_gives_and_no_last_line(started):
     process = started("worker", "--coordinator", "http://127.0.0.1:9", "--entrypoint", "a:b")
     process.send(signal.SIGKILL)
     assert ended(process) == Exited("worker-0", 137)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_end_wakes_the_loop_and_is_no_request_to_stop(started):
     signals = SignalWaiter()
     with closing(signals), signals:
@@ -98,7 +98,7 @@ def test_an_end_wakes_the_loop_and_is_no_request_to_stop(started):
         assert process.ended
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_termination_message_wins(started, tmp_path):
     process = started("--version")
     (tmp_path / "worker-0.end").write_text(
@@ -107,7 +107,7 @@ def test_the_termination_message_wins(started, tmp_path):
     assert ended(process) == Exited("worker-0", 0, "stopped", "the job is over")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_signal_to_a_process_that_has_ended_is_lost(started):
     process = started("--version")
     eventually(lambda: process.ended, "the end of the process")

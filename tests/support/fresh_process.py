@@ -3,7 +3,6 @@
 A script that runs inside a test installs global hooks in PyTorch, and importing Opacus makes the
 seeds of all later tasks secret. Neither can be undone. The new interpreter is a pytest that runs
 each test when asked, and sends its reports back.
-
 """
 
 import subprocess
@@ -48,7 +47,8 @@ class ChildProcess:
             options = [f"--parent-fd={theirs.fileno()}", f"--tb={item.config.option.tbstyle}"]
             # In the default folder, children that end together would delete the same old files.
             options.append(f"--basetemp={item.config._tmp_path_factory.mktemp('child')}")
-            if item.config.getoption("timeout") is not None:
+            options.append(f"--config-file={item.config.inipath}")
+            if item.config.getoption("timeout", None) is not None:
                 options.append(f"--timeout={item.config.getoption('timeout')}")
             self._process = subprocess.Popen(
                 [sys.executable, "-m", "pytest", "--quiet", *options, item.path],
@@ -98,7 +98,8 @@ class Parent:
         if not item.get_closest_marker(MARKER):
             return None
         hooks = item.ihook
-        hooks.pytest_timeout_cancel_timer(item=item)  # the child's timer shows the right stacks
+        if item.config.pluginmanager.has_plugin("timeout"):
+            hooks.pytest_timeout_cancel_timer(item=item)  # the child's timer shows the right stacks
         hooks.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
         for report in self._run_in_child(item, nextitem):
             hooks.pytest_runtest_logreport(report=report)

@@ -9,15 +9,12 @@ from typing import NoReturn
 
 import pytest
 
-from support import tiers
-
 ON_LINUX = hasattr(fcntl, "F_SETLEASE")
 """Also false under support/without_linux."""
 
 
 def program(name: str) -> str:
     """Return the path of a program. Without it the test is skipped; with CI set it fails."""
-    tiers.started.append(name)
     return (
         shutil.which(name)
         or shutil.which(name, path="/usr/sbin")

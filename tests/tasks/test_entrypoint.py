@@ -144,20 +144,20 @@ def test_load_entrypoint_without_a_folder_does_not_change_the_path():
     assert sys.path == before
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_check_entrypoint_does_not_import_the_module_here(folder):
     assert check_entrypoint("good_task:task", folder) is None
     assert "good_task" not in sys.modules
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_check_entrypoint_returns_the_message(folder):
     message = check_entrypoint("needs_task:task", folder).message
     assert 'needs "no_such_library"' in message
     assert "needs_task.py:2" in message
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_check_entrypoint_survives_a_crash_long_output_and_a_module_that_hangs(folder, capsys):
     (folder / "crash_task.py").write_text(
         "import os, sys\nprint('almost there', file=sys.stderr, flush=True)\nos._exit(9)\n"
@@ -182,7 +182,7 @@ def task(context): ...
 """  # noqa: E501
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_check_entrypoint_with_a_context_makes_the_tasks_own_check(folder):
     (folder / "checked_task.py").write_text(CHECKED)
     context = Context(0, 3, 0, {"size": "x" * 200_000})

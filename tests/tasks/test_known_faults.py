@@ -17,7 +17,7 @@ from torchmetrics import segmentation
 from fedcore.tasks import TorchTask
 from tests.integrations.scripts.test_observations import run
 
-pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
+pytestmark = pytest.mark.fresh_process
 
 METRICS = {"HausdorffDistance": True, "GeneralizedDiceScore": True, "MeanIoU": False}
 """Whether each is faulty."""
@@ -73,7 +73,7 @@ options["evaluate"] = evaluate
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", METRICS)
 @pytest.mark.parametrize(
     ("before", "end"),

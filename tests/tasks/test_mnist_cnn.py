@@ -5,8 +5,6 @@ pytest.importorskip("torch")
 from fedcore.tasks import Context, InvalidParameterError, Work
 from fedcore.tasks.mnist import task  # after the check that there is torch
 
-pytestmark = pytest.mark.torch
-
 
 def worker(index=0, replicas=4, **parameters):
     return task(Context(index, replicas, 0, {"images": "4000", **parameters}))
@@ -18,7 +16,7 @@ def test_network_has_21840_float32_parameters():
     assert {value.dtype for value in weights.values()} == {np.dtype(np.float32)}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_two_epochs_on_a_thousand_images_improve_the_accuracy():
     one = worker(partition="iid")
     weights = one.initial_weights(0)

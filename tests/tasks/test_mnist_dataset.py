@@ -199,7 +199,7 @@ print(len(load_mnist("full").train), flush=True)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "incomplete", [False, True], ids=["nothing there", "a incomplete download there"]
 )

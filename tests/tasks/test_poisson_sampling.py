@@ -16,7 +16,7 @@ def starting_with(leading, rest):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("rate", [0.2, 0.7])
 def test_each_subset_has_the_probability_of_independent_draws(rate):
     source = np.random.default_rng(0).bytes

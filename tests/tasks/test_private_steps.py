@@ -29,7 +29,7 @@ def full_batch(samples, **changes):
     return steps
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_each_record_is_drawn_by_itself_and_only_for_the_charged_steps():
     """It uses the operating system's randomness.
 
@@ -59,7 +59,7 @@ def test_a_patient_with_300_rows_moves_the_sum_by_the_clip():
     assert steps.clipped_sum(np.array([[50.0, 0]] * 300 + [[0, 0.5]])) == pytest.approx([2, 0.5])
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("dtype", [np.float16, np.float32, np.float64])
 def test_noisy_sums_lie_on_the_lattice_and_have_the_noise_that_is_charged(dtype):
     def step(multiplier):

@@ -19,7 +19,7 @@ from support.canary_task import CANARY, FAILURES
 from support.coordinator import FEDCORE, start_coordinator, stop_coordinator, token_of
 from support.limits import HANG_SECONDS
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.integration
 
 SUPPORT = Path(__file__).parents[1] / "support"
 JOB = f"""\

@@ -41,7 +41,7 @@ def base_mb(server, spawn):
     return peak_mb(log)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("flood", "fields", "said"),
     [
@@ -80,7 +80,7 @@ def test_an_interval_out_of_bounds_ends_the_worker_by_name(server, start, second
     assert "heartbeat_seconds" in status.message
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("flood_bytes", "size"),
     [
@@ -104,7 +104,7 @@ def test_memory_grows_with_what_arrives(server, spawn, base_mb, flood_bytes, siz
     )
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_polls_that_are_answered_at_once_slow_the_worker_down(server, start):
     """Each takes a tenth of a second at least."""
     polls = []

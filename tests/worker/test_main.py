@@ -12,7 +12,7 @@ import pytest
 
 from support.limits import HANG_SECONDS
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 def wait_for_exit(process):

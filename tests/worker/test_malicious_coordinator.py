@@ -63,7 +63,7 @@ def test_a_later_welcome_cannot_change_the_job(secure, start, change):
     assert not secure.params_of("fedcore.submit")
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_two_updates_never_get_the_same_masks(secure, start):
     """The session ends while the worker retrains, so it offers no new keys.
 

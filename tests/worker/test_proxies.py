@@ -100,7 +100,7 @@ def documented(name, coordinator, files, **changes):
         yield proxy
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", FRONTS)
 def test_a_job_completes_through_a_proxy_in_front_of_the_coordinator(
     coordinator, train, files, name
@@ -109,7 +109,7 @@ def test_a_job_completes_through_a_proxy_in_front_of_the_coordinator(
         train(f"https://localhost:{proxy.port}/study")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_job_completes_through_the_squid_of_a_site(coordinator, train, files, monkeypatch):
     ports = {"http_port 3128": "http_port 127.0.0.1:{port}", "port 443": f"port {coordinator.port}"}
     with running(
@@ -121,7 +121,7 @@ def test_a_job_completes_through_the_squid_of_a_site(coordinator, train, files, 
         train(f"https://{FRONT}:{coordinator.port}")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_job_completes_through_a_squid_that_signs_the_certificates_anew(
     coordinator, train, files, monkeypatch
 ):
@@ -145,7 +145,7 @@ def strict(create):
     return create_default_context
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_job_completes_through_a_tinyproxy_that_asks_for_a_password(
     coordinator, train, monkeypatch
 ):
@@ -155,7 +155,7 @@ def test_a_job_completes_through_a_tinyproxy_that_asks_for_a_password(
         train(f"https://127.1:{coordinator.port}")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_restart_in_the_middle_of_an_upload_through_apache_costs_no_round(
     coordinator, train, files, monkeypatch, tmp_path
 ):
@@ -205,7 +205,7 @@ def logged(proxy):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_job_completes_in_parts_through_nginx_with_its_default_limit(coordinator, train):
     with running("nginx", forwarding("nginx", coordinator.url)) as proxy:
         train(f"http://127.0.0.1:{proxy.port}")
@@ -218,14 +218,14 @@ def test_a_job_completes_in_parts_through_nginx_with_its_default_limit(coordinat
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_upload_that_nothing_hinders_is_one_request(coordinator, train):
     with running("nginx", forwarding("nginx", coordinator.url, "client_max_body_size 0;")) as proxy:
         train(f"http://127.0.0.1:{proxy.port}")
         assert logged(proxy) == [("PUT", "201")] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("rule", "expected"),
     [
@@ -258,7 +258,7 @@ def test_an_upload_ends_only_after_its_state_is_saved(
     assert 1 not in [update["round"] for update in updates_before_saving]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("rule", "remedy"),
     [
@@ -277,7 +277,7 @@ def test_a_proxy_that_lets_no_part_pass_ends_the_worker(coordinator, start, tmp_
     assert status.message.endswith(remedy)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_broken_upload_is_sent_whole_if_a_proxy_allows_only_put(coordinator, train, monkeypatch):
     send_body, broken = client_module.send_body, []
 
@@ -295,7 +295,7 @@ def test_a_broken_upload_is_sent_whole_if_a_proxy_allows_only_put(coordinator, t
         assert logged(proxy)[-3:] == [("HEAD", "403"), ("PUT", "201"), ("PUT", "201")]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "name",
     ["nginx", *(pytest.param(name, marks=pytest.mark.long) for name in FRONTS if name != "nginx")],
@@ -322,7 +322,7 @@ def behind(server):
     return lambda name, more="": running(name, forwarding(name, server.url, more))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_update_that_a_proxy_refuses_for_its_size_ends_the_worker_by_name(server, start, behind):
     server.weights = safetensors.numpy.save({"w": np.zeros(1_000_000, np.float32)})
     server.add_tasks(server.train(1))
@@ -337,7 +337,7 @@ def test_an_update_that_a_proxy_refuses_for_its_size_ends_the_worker_by_name(ser
     assert server.params_of("fedcore.leave") == [("s2", f"invalid: {status.message}")]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_proxy_whose_coordinator_is_gone_is_not_taken_for_it(server, start, behind):
     with behind("nginx") as proxy:
         run = start(f"http://127.0.0.1:{proxy.port}", unreachable_seconds=0.5)
@@ -348,7 +348,7 @@ def test_a_proxy_whose_coordinator_is_gone_is_not_taken_for_it(server, start, be
     assert "HTTP 502: Bad Gateway, from nginx/" in status.message
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "answer",
     [
@@ -377,7 +377,7 @@ def test_a_proxy_error_after_registration_is_an_outage(server, start, behind, an
         assert run.end().reason is ExitReason.STOPPED
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("answer", "reason"), [("403", ExitReason.UNAUTHORIZED), ("404", ExitReason.INVALID)]
 )
@@ -387,7 +387,7 @@ def test_a_wrong_address_ends_the_worker_at_its_start(start, behind, answer, rea
     assert (status.exit_code, status.reason) == (2, reason)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_proxy_may_take_longer_than_the_worker_to_send_an_update(
     server, start, behind, monkeypatch
 ):
@@ -411,7 +411,7 @@ def test_a_proxy_may_take_longer_than_the_worker_to_send_an_update(
     assert len(server.params_of("PUT")) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["nginx", "apache2"])
 def test_the_longest_report_in_a_header_passes_proxies(server, behind, name):
     headers = (UpdateReport(base="x" * size).to_header() for size in range(9000, 0, -1))
@@ -441,7 +441,7 @@ def test_an_update_whose_round_is_closed_is_not_sent_again(server, start):
     run.end()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_upload_that_no_one_answers_ends_when_the_coordinator_is_given_up(server, start, behind):
     gone, note = threading.Event(), server.note
 

@@ -7,7 +7,7 @@ import pytest
 
 from support.limits import HANG_SECONDS
 
-pytestmark = [pytest.mark.slow, pytest.mark.linux]
+pytestmark = [pytest.mark.long, pytest.mark.linux]
 
 PRINTS_BLOCKED_SIGNALS = """
 import multiprocessing, signal

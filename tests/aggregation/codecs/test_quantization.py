@@ -97,7 +97,7 @@ def test_any_range_of_a_packed_update_has_the_bytes_that_were_checked(files, see
     assert read_at(len(checked), memoryview(bytearray(1))) == 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(
     st.lists(st.floats(-1, 1, width=32), min_size=1, max_size=20),
     st.integers(1, 50),

@@ -50,7 +50,7 @@ def test_unusable_library_is_ignored(tmp_path, content):
     assert load(tmp_path) is None
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @compiled
 @pytest.mark.parametrize("code", ["F32", "I64"])
 @given(data=st.data())
@@ -65,7 +65,7 @@ def test_exponents_are_the_same(code, data):
         assert exponents() == found
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @compiled
 @given(
     seed=st.integers(0, 2**32 - 1),
@@ -99,7 +99,7 @@ def test_versions_have_the_same_bytes(files, seed, spread, samples):
         assert version() == written
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @compiled
 @given(
     arrays(
@@ -160,7 +160,7 @@ def test_packed_words_add_up_as_integers(pair, subtract, width):
         assert add() == expected
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @compiled
 @given(
     st.sampled_from([st.floats(-9, 9, width=32), st.floats(width=32, allow_nan=False)]).flatmap(

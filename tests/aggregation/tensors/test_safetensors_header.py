@@ -233,7 +233,7 @@ entries = st.dictionaries(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(st.one_of(entries.map(encode), st.binary(max_size=60), st.binary(max_size=60).map(encode)))
 def test_from_header_raises_only_invalid_header_for_any_bytes(data):
     try:

@@ -78,7 +78,7 @@ def test_without_kubectl_it_says_so(invoke, tmp_path):
     assert result.stderr == "error: kubectl was not found on PATH\n"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_kubectl_that_does_not_serve_is_an_error(invoke, tmp_path):
     kubectl = tmp_path / "kubectl"
     kubectl.write_text(
@@ -92,7 +92,7 @@ def test_a_kubectl_that_does_not_serve_is_an_error(invoke, tmp_path):
     assert result.stderr == "error: kubectl proxy does not start: error: it is broken\n"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_help_imports_nothing_heavy():
     modules = "('numpy', 'pydantic', 'yaml', 'torch', 'kubernetes')"
     code = (
@@ -107,7 +107,7 @@ def test_help_imports_nothing_heavy():
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_no_command_imports_the_kubernetes_client():
     code = (
         "import sys; from fedcore.jobs.kubernetes import backend; "

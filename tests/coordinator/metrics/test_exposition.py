@@ -20,7 +20,7 @@ from support.limits import HANG_SECONDS
 from support.scraped import scrape, scrape_until
 from support.waiting import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 JOB = """\
 apiVersion: fedcore.dev/v1alpha1

@@ -235,7 +235,7 @@ def test_head_needs_no_body(client):
     assert client.answer()[2] == b"ok\n"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "sent", [pytest.param(b"", id="nothing"), pytest.param(b"GET / HT", id="half a head")]
 )
@@ -247,7 +247,7 @@ def test_slow_head_loses_the_connection(serve, sent):
         assert client.closed()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_known_client_may_idle_but_not_send_a_head_slowly(serve):
     running = serve(head_seconds=2.0)
     with running.connect() as client:
@@ -507,7 +507,7 @@ def test_parameters_that_do_not_fit_are_named(running, client, method, params, n
     assert running.app.calls == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_only_so_many_inline_submits_at_once(serve):
     running = serve(inline_slots=1, queue_seconds=0.2)
     call, other = (
@@ -569,7 +569,7 @@ def test_a_revoked_client_gets_its_pending_answer_and_loses_its_connections(runn
 # -- parked polls ----------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_two_hundred_parked_polls_are_answered(running):
     with contextlib.ExitStack() as stack:
         clients = []
@@ -601,7 +601,7 @@ def test_request_sent_behind_a_parked_one_waits_its_turn(running, client):
     assert parse_response(client.answer()[2]) == {"params": 1}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_five_hundred_idle_connections_do_not_starve_a_worker(serve):
     running = serve(max_connections=64)
     with contextlib.ExitStack() as stack:
@@ -618,7 +618,7 @@ def test_five_hundred_idle_connections_do_not_starve_a_worker(serve):
         eventually(lambda: running.server.connections <= 64)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "sent",
     [
@@ -706,7 +706,7 @@ def test_half_an_upload_is_discarded(running):
     eventually(lambda: running.app.discarded == 1 and running.app.refusals == ["incomplete"])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_slow_upload_is_stopped(serve):
     running = serve(pace=IMPATIENT)
     with running.connect() as client:
@@ -715,7 +715,7 @@ def test_slow_upload_is_stopped(serve):
     assert (running.app.discarded, running.app.refusals) == (1, ["stalled"])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_slow_call_is_stopped(serve):
     running = serve(pace=IMPATIENT)
     with running.connect() as client:
@@ -723,7 +723,7 @@ def test_slow_call_is_stopped(serve):
         assert client.reason() == (408, "stalled")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_slow_reader_is_dropped(serve, tmp_path):
     running = serve(pace=MinimumRate(bytes_per_second=2**30, grace_seconds=0.2))
     running.app.weights_path = tmp_path / "w"
@@ -743,7 +743,7 @@ def test_refusal_in_mid_body_reaches_a_client_that_goes_on_sending(running, clie
     assert running.app.discarded == 1
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_memory_stays_bounded_whatever_is_sent(running):
     running.app.spoil = True
     tracemalloc.start()
@@ -834,7 +834,7 @@ def begun(sock):
         return False
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_one_session_cannot_take_every_download_slot(serve, tmp_path):
     running = serve(download_slots=2, queue_seconds=NEVER_SECONDS)
     content = bytes(50_000_000)
@@ -852,7 +852,7 @@ def test_one_session_cannot_take_every_download_slot(serve, tmp_path):
         assert sum(begun(sock) for sock in sockets) == 1  # none of the others
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_bodies_in_transit_are_signs_of_life(running, client):
     client.request("PUT", "/v1/uploads/3", **PUT, Content_Length=10_000_000)
 
@@ -906,7 +906,7 @@ def test_weights_and_ranges(running, client, tmp_path, asked, status, part):
         eventually(lambda: running.app.timed_transfers == 2)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_weights_come_whole_to_several_at_once(running, tmp_path):
     content = os.urandom(20_000_000)
     running.app.weights_path = tmp_path / "w"

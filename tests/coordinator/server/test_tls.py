@@ -104,7 +104,7 @@ def test_a_client_that_does_not_trust_is_counted(running):
     eventually(lambda: running.app.refusals == ["certificate"])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "sent",
     [
@@ -161,7 +161,7 @@ def test_a_client_that_goes_away_during_the_handshake_costs_nothing(
     assert "Traceback" not in capsys.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("part", "counted"),
     [

@@ -50,7 +50,7 @@ def assert_same_result(continued, whole):
         assert continued.summary.get(key) == whole.summary.get(key)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("options", [{}, SECURE], ids=["plain", "secure"])
 @pytest.mark.parametrize(
     "stop",
@@ -65,7 +65,7 @@ def test_a_run_that_has_stopped_early_continues_only_without_the_cause(tmp_path,
     assert_same_result(run(tmp_path / "parts", options), run(tmp_path / "whole", options))
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_privacy_budget_is_not_stretched_over_more_rounds(tmp_path):
     options = {
         "privacy.unit": "client",
@@ -78,7 +78,7 @@ def test_a_privacy_budget_is_not_stretched_over_more_rounds(tmp_path):
         run(tmp_path, options | {"rounds": 2})
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("options", [{}, SECURE], ids=["plain", "secure"])
 @pytest.mark.parametrize("name", ["000002.json", "000002.optimizer", "missing"])
 def test_a_damaged_checkpoint_is_reported_and_its_round_repeated(tmp_path, options, name):
@@ -99,7 +99,7 @@ def test_a_damaged_checkpoint_is_reported_and_its_round_repeated(tmp_path, optio
     assert name == "missing" or (versions / "damaged" / name).exists()
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_sites_repeat_a_secure_round_only_after_their_approval(tmp_path, capfd):
     options = {"workers.sites": True}
     run(tmp_path, options | {"rounds": 2})
@@ -123,7 +123,7 @@ def fail_with_a_stored_sum(folder, options):
         assert run(folder, options).summary["reason"] == "CheckpointFailed"
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("options", "field"),
     [
@@ -139,7 +139,7 @@ def test_a_stored_masked_sum_keeps_what_its_workers_have_reported(tmp_path, opti
     assert continued.summary.get(field) == whole.summary[field]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_damaged_masked_sum_is_not_unmasked(tmp_path):
     fail_with_a_stored_sum(tmp_path / "parts", SECURE)
     flip(tmp_path / "parts/run/masked-sum/words")
@@ -173,7 +173,7 @@ def test_client_state_is_not_reset_silently_if_the_run_goes_back_too_far(tmp_pat
     assert "the client state of round 1 is needed" in json.dumps(continued.events)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("options", [{}, SECURE], ids=["plain", "secure"])
 @pytest.mark.parametrize("said", ["is damaged", "is needed"])
 def test_a_worker_does_not_train_from_a_damaged_or_outdated_state(tmp_path, options, said):
@@ -185,7 +185,7 @@ def test_a_worker_does_not_train_from_a_damaged_or_outdated_state(tmp_path, opti
     assert f"the client state of round 2 {said}" in json.dumps(continued.events)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "options",
     [{}, {"workers.sites": True, "security.secureAggregation.mode": "off"}],

@@ -65,7 +65,7 @@ def test_only_a_strategy_needs_memory_for_the_model(tmp_path, monkeypatch):
         )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("options", [{}, SECURE], ids=["plain", "secure"])
 @pytest.mark.parametrize("failing_write", [1, 9])
 def test_a_disk_that_fills_while_a_sum_is_written_ends_a_job_that_can_resume(

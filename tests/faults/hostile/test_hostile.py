@@ -20,7 +20,7 @@ from fedcore.protocol.xmlrpc import parse_response
 from support.coordinator import JOB, Worker, model, start_coordinator, stop_coordinator
 from support.limits import HANG_SECONDS
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.integration
 
 MEMORY_MB = 64
 plain_and_tls = pytest.mark.parametrize("coordinator", ["plain", "TLS"], indirect=True)

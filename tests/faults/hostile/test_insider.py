@@ -13,7 +13,7 @@ from safetensors.numpy import save
 from support.coordinator import Worker, model, start_coordinator, stop_coordinator, token_of
 from support.waiting import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.integration
 
 JOB = """\
 apiVersion: fedcore.dev/v1alpha1

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-pytestmark = pytest.mark.examples
+pytestmark = pytest.mark.flower
 
 ROOT = Path(__file__).parents[3]
 NODES = 3

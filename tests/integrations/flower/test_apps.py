@@ -12,7 +12,7 @@ from packaging.version import Version
 from fedcore.integrations.flower import versions
 from fedcore.integrations.flower.errors import FlowerAppError
 
-pytestmark = pytest.mark.examples
+pytestmark = pytest.mark.flower
 
 SECURE = "security.secureAggregation.mode=required"
 CLIENT = """

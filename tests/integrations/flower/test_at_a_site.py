@@ -8,7 +8,7 @@ import yaml
 from fedcore.tasks import Context, DatasetRules, DeclinedError, Work
 
 # Flower pins an old typer.
-pytestmark = [pytest.mark.examples, pytest.mark.filterwarnings("ignore::DeprecationWarning:typer")]
+pytestmark = [pytest.mark.flower, pytest.mark.filterwarnings("ignore::DeprecationWarning:typer")]
 
 
 def ask(method, rules, weighted_by=None, parameters=()):

@@ -125,7 +125,7 @@ def alone(tmp_path_factory):
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_three_sites_get_the_figures_of_the_script_alone_and_keep_their_files(
     tmp_path, monkeypatch, alone
 ):
@@ -145,7 +145,7 @@ def test_three_sites_get_the_figures_of_the_script_alone_and_keep_their_files(
     assert not list(tmp_path.glob("with/state-*/*/.fedcore/baseline"))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_worker_that_is_killed_in_its_baseline_begins_it_anew(tmp_path, monkeypatch, alone):
     left_behind = []
 
@@ -184,14 +184,14 @@ def start_baseline(project, **parameters):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "write",
     [
         "open(elsewhere / 'kept', 'a')",
         "open('link', 'w')",
         "os.remove('../elsewhere/kept')",
-        pytest.param("__import__('torch').save(0, elsewhere / 'kept')", marks=pytest.mark.torch),
+        "__import__('torch').save(0, elsewhere / 'kept')",
     ],
 )
 def test_a_write_outside_the_copy_is_denied_with_advice(tmp_path, write):
@@ -204,7 +204,6 @@ def test_a_write_outside_the_copy_is_denied_with_advice(tmp_path, write):
 
 
 @pytest.mark.long
-@pytest.mark.torch
 def test_torchrun_and_the_workers_of_a_loader_can_run_confined(tmp_path):
     script = DISTRIBUTED.replace("4 // ranks,", "4 // ranks, num_workers=1,")
     project = create_project(tmp_path, with_main_guard(script))
@@ -238,7 +237,7 @@ def test_without_landlock_the_script_is_not_started(tmp_path, monkeypatch):
         start_baseline(create_project(tmp_path))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_baseline_of_a_script_that_syncs_runs_the_rest_of_each_epoch(tmp_path):
     text = SCRIPT.replace(
         "    print(model", "    fedcore.sync(model)\n    noise.normal()\n    print(model"

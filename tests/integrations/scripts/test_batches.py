@@ -17,12 +17,12 @@ from fedcore.spec import Spec
 from fedcore.tasks import Context, Work, WorkTerms
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 from fedcore.worker import trial
-from support.tiers import slow_except
+from support.markers import long_except
 from tests.integrations.scripts.test_observations import run_text
 from tests.reference.jobs import nest
 from tests.reference.scripts.threads import script_threads
 
-pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
+pytestmark = pytest.mark.fresh_process
 
 SCRIPT = """
 import itertools, json, random, sys, torch, fedcore
@@ -158,7 +158,7 @@ def assert_same_rows_despite_faults(tmp_path, monkeypatch, setup):
         np.testing.assert_array_equal(disturbed.weights[name], array)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("persistent", [False, True])
 def test_a_restart_changes_no_row_of_loader_processes(tmp_path, monkeypatch, persistent):
     processes = f"num_workers=2, persistent_workers={persistent}, multiprocessing_context='fork'"
@@ -167,7 +167,7 @@ def test_a_restart_changes_no_row_of_loader_processes(tmp_path, monkeypatch, per
     assert restarted.accepted == alone(tmp_path / "alone", monkeypatch, setup)
 
 
-@pytest.mark.parametrize("loader", slow_except(LOADERS, ["shuffled", "stream"]))
+@pytest.mark.parametrize("loader", long_except(LOADERS, ["shuffled", "stream"]))
 def test_restarts_and_repeated_rounds_change_no_row(tmp_path, monkeypatch, loader):
     assert_same_rows_despite_faults(tmp_path, monkeypatch, f"loader = {LOADERS[loader]}")
 
@@ -464,7 +464,7 @@ def test_what_the_first_round_would_refuse_is_invalid(options, problem):
         Spec.model_validate(nest(spec))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_two_processes_stop_at_the_same_step_and_resume_their_own_rows(tmp_path):
     setup = """
 torch.distributed.init_process_group("gloo")

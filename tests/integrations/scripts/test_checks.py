@@ -10,7 +10,7 @@ pytest.importorskip("torch")
 
 from tests.reference.scripts.threads import run_script
 
-pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
+pytestmark = pytest.mark.fresh_process
 
 SCRIPT = """
 import copy, torch, fedcore
@@ -113,7 +113,7 @@ def test_a_loop_is_refused_with_the_reason(tmp_path, name):
     assert reason in summary["message"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", ACCEPTED)
 def test_a_loop_is_accepted(tmp_path, name):
     outcome = run(tmp_path, *ACCEPTED[name])

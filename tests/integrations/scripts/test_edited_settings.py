@@ -3,11 +3,11 @@
 import pytest
 
 from fedcore.tasks.errors import TaskRefusedError
-from support.tiers import slow_except
+from support.markers import long_except
 from tests.integrations.scripts.test_batches import Worker
 from tests.reference.scripts.threads import script_threads
 
-pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
+pytestmark = pytest.mark.fresh_process
 
 _SCRIPT = """
 import json, pathlib, torch, fedcore
@@ -99,7 +99,7 @@ def _resume(folder, before, after, observed):
     return worker.accepted[2:]
 
 
-@pytest.mark.parametrize("edit", slow_except(_EDITS, ["rate with a schedule", "frozen layer"]))
+@pytest.mark.parametrize("edit", long_except(_EDITS, ["rate with a schedule", "frozen layer"]))
 def test_an_edit_takes_effect(tmp_path, edit):
     setup, values, observed, expected = _EDITS[edit]
     assert _resume(tmp_path, *map(setup.format, values), observed) == expected

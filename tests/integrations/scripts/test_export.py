@@ -23,7 +23,7 @@ from support import warm
 from support.coordinator import FEDCORE
 from tests.reference.scripts.threads import script_threads
 
-pytestmark = [pytest.mark.torch, pytest.mark.fresh_process, pytest.mark.slow]
+pytestmark = [pytest.mark.fresh_process, pytest.mark.long]
 
 GLOBAL = {"weight": np.float32([[0.1, 0.2, 0.3]]), "bias": np.float32([0.7])}
 SCRIPT = """

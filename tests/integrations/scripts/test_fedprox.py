@@ -8,7 +8,7 @@ from fedcore.tasks import Context, Work, WorkTerms
 from fedcore.tasks.errors import TaskRefusedError
 from tests.reference.scripts.threads import script_threads
 
-pytestmark = [pytest.mark.torch, pytest.mark.fresh_process, pytest.mark.slow]
+pytestmark = [pytest.mark.fresh_process, pytest.mark.long]
 
 SCRIPT = """
 import torch, fedcore

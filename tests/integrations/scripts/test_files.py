@@ -72,7 +72,6 @@ def test_weights_keep_their_order_and_dtypes_and_are_read_into_the_arrays_that_f
     assert [name for name, target in targets.items() if read[name] is target] == ["w", "count"]
 
 
-@pytest.mark.torch
 def test_large_tensors_stay_out_of_the_pickle_and_come_back_as_they_were(tmp_path):
     import torch
 
@@ -124,7 +123,7 @@ def test_a_missing_or_damaged_file_is_an_error(tmp_path, damage):
         load_state(saved, ScriptFiles(tmp_path))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_state_in_files_is_rolled_back_and_survives_a_restart_and_old_files_are_deleted(tmp_path):
     (tmp_path / "train.py").write_text(MOMENTUM)
 
@@ -153,7 +152,7 @@ def test_state_in_files_is_rolled_back_and_survives_a_restart_and_old_files_are_
     assert step(initial)[0] == 2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_job_with_state_in_files_survives_crashes(tmp_path, monkeypatch):
     (tmp_path / "train.py").write_text(MOMENTUM)
     monkeypatch.syspath_prepend(tmp_path)
@@ -169,7 +168,6 @@ def test_a_job_with_state_in_files_survives_crashes(tmp_path, monkeypatch):
     assert record.model["w"].item() == 2 + 4 + 8 + 16
 
 
-@pytest.mark.torch
 def test_a_large_tensor_does_not_come_back_as_a_view(tmp_path):
     import torch
 
@@ -243,7 +241,7 @@ for epoch in fedcore.epochs(3, model, samples=1):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("text", [MOMENTUM, KEEPS_GLOBAL_MODELS], ids=["state", "aliases"])
 def test_a_job_does_not_depend_on_where_its_worker_keeps_the_model(tmp_path, monkeypatch, text):
     def run(name):
@@ -259,7 +257,7 @@ def test_a_job_does_not_depend_on_where_its_worker_keeps_the_model(tmp_path, mon
     assert not list(tmp_path.rglob("model-buffer"))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_full_disk_while_the_state_is_written_is_named_and_changes_nothing(tmp_path):
     fills_disk = """
     if os.path.exists("full"):
@@ -283,7 +281,6 @@ def test_a_full_disk_while_the_state_is_written_is_named_and_changes_nothing(tmp
     assert task.train({"w": np.zeros(1)}, Work(1, 0, 2)).weights["w"].item() == 4
 
 
-@pytest.mark.torch
 @pytest.mark.fresh_process
 @pytest.mark.parametrize(
     ("width", "share", "optimizes_base", "warns"),

@@ -12,7 +12,6 @@ from fedcore.integrations.scripts.script_side.loaders import (
 )
 
 data = pytest.importorskip("torch.utils.data")
-pytestmark = pytest.mark.torch
 
 
 class Stream(data.IterableDataset):

@@ -6,7 +6,7 @@ from safetensors import safe_open
 from support.caveats import workers_by_kind
 from tests.integrations.scripts.test_observations import run_text
 
-pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
+pytestmark = pytest.mark.fresh_process
 
 _SCRIPT = """
 import pathlib, torch, fedcore, safetensors.torch

@@ -11,7 +11,7 @@ from fedcore.tasks import Context, Work, WorkTerms
 from fedcore.tasks.errors import TaskRefusedError
 from tests.reference.scripts.threads import script_threads
 
-pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
+pytestmark = pytest.mark.fresh_process
 
 _SCRIPT = """
 import torch, fedcore

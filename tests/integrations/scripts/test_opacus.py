@@ -21,7 +21,6 @@ from tests.reference.scripts.threads import run_script, script_threads
 
 pytestmark = [
     pytest.mark.fresh_process,
-    pytest.mark.torch,
     pytest.mark.filterwarnings(
         "ignore:Secure RNG turned off", "ignore:Full backward hook", "ignore:Optimal order"
     ),
@@ -131,7 +130,7 @@ def run_and_count(text, scenario, folder):
     return outcome, updates
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_epsilon_covers_every_update_that_has_left_its_worker(tmp_path):
     idioms = [name for name in _IDIOMS if "noise" not in name]
     uncounted_updates = 0
@@ -167,7 +166,7 @@ def test_epsilon_covers_every_update_that_has_left_its_worker(tmp_path):
     assert uncounted_updates >= 3
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("idiom", _IDIOMS)
 def test_a_restart_keeps_the_steps_of_an_uncounted_update(tmp_path, idiom):
     with script_threads(script(**_IDIOMS[idiom]), tmp_path) as outcome:
@@ -190,7 +189,7 @@ def test_a_restart_keeps_the_steps_of_an_uncounted_update(tmp_path, idiom):
     assert second.weights.keys() == {"weight", "bias"}
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "seeds",
     [
@@ -217,7 +216,7 @@ def test_noise_and_batches_repeat_neither_after_a_rollback_nor_after_a_restart(t
     assert len(set((tmp_path / "draws").read_text().splitlines())) == 8
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "mistake",
     [
@@ -245,7 +244,7 @@ def test_steps_that_no_epsilon_would_cover_are_refused(tmp_path, mistake):
     assert "Opacus" in refusal.value.message
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_worker_that_has_lost_its_ledger_does_not_count_from_zero(tmp_path):
     summary = run_script(script(), job({"rounds": 1}), tmp_path).record.summary
     epsilon = np.ceil(100 * epsilon_of([(2.0, _SAMPLE_RATE, 2)])) / 100
@@ -292,7 +291,7 @@ _TOKENS = "torch.tensor([[0, 1, 1]])"
 _SIGNAL = "torch.tensor([[[1.0, 2.0, 4.0]]])"
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("layer", "inputs", "has_fault"),
     [
@@ -314,7 +313,7 @@ def test_a_layer_is_a_known_fault_if_opacus_gets_its_gradient_wrong(layer, input
     assert is_wrong == bool(find_faults("Opacus", [module])) == has_fault
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_known_fault_is_refused_before_training(tmp_path):
     layer = "torch.nn.Conv1d(1, 1, 3, padding=1, padding_mode='reflect')"
     model = f"torch.nn.Sequential(torch.nn.Unflatten(1, (1, 2)), {layer}, torch.nn.Flatten())"
@@ -323,7 +322,7 @@ def test_a_known_fault_is_refused_before_training(tmp_path):
     assert "padding_mode" in summary["message"]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_sum_is_refused_even_if_no_file_shows_the_import_of_opacus(tmp_path):
     hidden = "PrivacyEngine = __import__('opacus').PrivacyEngine"
     text = "import fedcore; fedcore.sum_across_sites('rows', 60)" + script()

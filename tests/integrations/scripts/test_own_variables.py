@@ -11,11 +11,11 @@ import pytest
 from fedcore.integrations.scripts.pickling import state_file
 from fedcore.integrations.scripts.script_side.variables.bytecode import live_names
 from fedcore.tasks.errors import TaskRefusedError
-from support.tiers import slow_except
+from support.markers import long_except
 from tests.integrations.scripts.test_batches import SCRIPT, Worker, run
 from tests.reference.scripts.threads import script_threads
 
-pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
+pytestmark = pytest.mark.fresh_process
 
 _LOOP = """
 for epoch in fedcore.epochs(100, model, optimizer, loader):
@@ -121,7 +121,7 @@ def assert_undisturbed(tmp_path, setup, loop):
         np.testing.assert_array_equal(disturbed.weights[name], array)
 
 
-@pytest.mark.parametrize("idiom", slow_except(_IDIOMS, ["count and tensor of sums"]))
+@pytest.mark.parametrize("idiom", long_except(_IDIOMS, ["count and tensor of sums"]))
 def test_restarts_change_nothing(tmp_path, idiom):
     setup, top, body = _IDIOMS[idiom]
     assert_undisturbed(tmp_path, setup, write_loop(top, body))
@@ -140,7 +140,7 @@ def test_batches_that_a_variable_holds_are_no_second_iterator(tmp_path):
     assert_undisturbed(tmp_path, "", write_loop(top, "step(batch[1][0] + bool(pairs))", "pairs"))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "idiom", ["count and tensor of sums", "large array in place", "list of rates"]
 )

@@ -6,7 +6,7 @@ from fedcore.protocol.caveats import CaveatKind
 from support.caveats import workers_by_kind
 from tests.integrations.scripts.test_observations import run, run_text
 
-pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
+pytestmark = pytest.mark.fresh_process
 
 SCRIPT = """
 import itertools, torch, fedcore

@@ -10,13 +10,13 @@ import pytest
 from fedcore.client.lifecycle import Client
 from fedcore.tasks.rejoining import find_position
 from support.caveats import values_by_worker
-from support.tiers import slow_except
+from support.markers import long_except
 from tests.reference.harness import Killed
 from tests.reference.jobs import Faults, Scenario
 from tests.reference.scripts.threads import run_script
 from tests.reference.task import process
 
-pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
+pytestmark = pytest.mark.fresh_process
 
 # The weight is the sum of all learning rates, each times one more than its epoch.
 SCRIPT = """
@@ -85,7 +85,7 @@ def write(setup, each_step, each_epoch):
     return SCRIPT.format(setup=setup, each_step=each_step, each_epoch=each_epoch)
 
 
-@pytest.mark.parametrize("kind", slow_except(_REJOINS, ["by epoch"]))
+@pytest.mark.parametrize("kind", long_except(_REJOINS, ["by epoch"]))
 def test_a_script_rejoins_with_the_right_epoch_and_rate(tmp_path, kind):
     *parts, options = _REJOINS[kind]
     whole = run(tmp_path / "whole", write(*parts), options, loses_disk=False)
@@ -94,14 +94,14 @@ def test_a_script_rejoins_with_the_right_epoch_and_rate(tmp_path, kind):
     assert values_by_worker(rejoined.summary, "state_lost", int) == {"worker-0": [2]}
 
 
-@pytest.mark.parametrize("kind", slow_except(_STOPS, ["rate by hand"]))
+@pytest.mark.parametrize("kind", long_except(_STOPS, ["rate by hand"]))
 def test_a_script_that_needs_its_state_stops(tmp_path, kind):
     summary = run(tmp_path / "job", write(*_STOPS[kind]), {}, loses_disk=True).summary
     assert (summary["phase"], summary["rounds_completed"]) == ("Failed", 2)
     assert "its state of round 2 is gone" in summary["message"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_quorum_goes_on_without_such_a_worker(tmp_path):
     options = {"workers.replicas": 3, "quorum.percent": 66}
     record = run(tmp_path / "job", write(*_STOPS["plateau"]), options, loses_disk=True)

@@ -6,7 +6,7 @@ import pytest
 
 from fedcore.integrations.scripts.script_side.loaders import loader_objects
 from fedcore.tasks.errors import TaskRefusedError
-from support.tiers import slow_except
+from support.markers import long_except
 from tests.integrations.scripts.test_batches import (
     ROUNDS,
     SCRIPT,
@@ -17,7 +17,7 @@ from tests.integrations.scripts.test_batches import (
 )
 from tests.reference.scripts.threads import script_threads
 
-pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
+pytestmark = pytest.mark.fresh_process
 
 _SAMPLER = """
 import numpy as np
@@ -87,7 +87,7 @@ _OUT_OF_REACH = {
 }
 
 
-@pytest.mark.parametrize("kind", slow_except(_RESTORED, ["Python", "shuffled in place"]))
+@pytest.mark.parametrize("kind", long_except(_RESTORED, ["Python", "shuffled in place"]))
 def test_the_generator_of_a_sampler_or_dataset_is_restored(tmp_path, monkeypatch, kind):
     order, loader = _RESTORED[kind]
     setup = _SAMPLER.format(order=order, loader=loader)

@@ -110,7 +110,6 @@ def expected_walk():
     return total
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("options", "faults"),
     [
@@ -131,7 +130,7 @@ def test_a_job_gives_the_weighted_mean_and_hands_it_to_each_script(
     ] * 3
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_script_that_imports_opacus_draws_secret_noise_despite_its_own_seed(tmp_path):
     (tmp_path / "opacus.py").touch()
 
@@ -149,8 +148,7 @@ def test_a_script_that_imports_opacus_draws_secret_noise_despite_its_own_seed(tm
     assert len({first, other_model, *noise("b", 0.0)}) == 3
 
 
-@pytest.mark.slow
-@pytest.mark.torch
+@pytest.mark.long
 def test_pytorch_ends_with_the_loss_of_the_script_alone_despite_a_discarded_round(tmp_path, capfd):
     alone = subprocess.run(
         [sys.executable, EXAMPLES / "pytorch_federated.py"],
@@ -184,8 +182,7 @@ def test_pytorch_ends_with_the_loss_of_the_script_alone_despite_a_discarded_roun
     assert found == pytest.approx(expected, abs=1e-5)
 
 
-@pytest.mark.slow
-@pytest.mark.torch
+@pytest.mark.long
 def test_two_processes_under_torchrun_train_like_one(tmp_path):
     results = []
     for parameters in ({}, {"processes": "2"}):
@@ -202,7 +199,7 @@ def test_two_processes_under_torchrun_train_like_one(tmp_path):
         task.train(two.weights, Work(1, 0, 3))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
@@ -228,7 +225,7 @@ def test_mistakes_are_named(tmp_path, old, new, message):
     assert re.search(message, caught.value.message)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_missing_module_is_the_cause_of_the_failure(tmp_path):
     with pytest.raises(TaskSetupError) as caught:
         start(tmp_path, "import absent_package\n" + WALK, {"args": "0"})
@@ -236,7 +233,7 @@ def test_a_missing_module_is_the_cause_of_the_failure(tmp_path):
     assert caught.value.__cause__.name == "absent_package"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_seed_of_the_job_reaches_the_arguments(tmp_path):
     (tmp_path / "train.py").write_text(WALK.replace("np.zeros(2)", "np.full(2, float(index))"))
     task = load_script("train.py", tmp_path)(Context(0, 1, 7, {"args": "{seed}"}))
@@ -309,8 +306,7 @@ def test_the_docs_show_all_changed_lines_which_are_at_most_four(name):
     assert sum(line.startswith("+") and line != "+" for line in changed) <= 3
 
 
-@pytest.mark.slow
-@pytest.mark.torch
+@pytest.mark.long
 @pytest.mark.parametrize("training_samples", [2, 3])
 def test_an_evaluator_overwrites_no_trained_model_and_logs_a_validation_split(
     tmp_path, training_samples

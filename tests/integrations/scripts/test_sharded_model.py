@@ -12,7 +12,7 @@ from torch.distributed.fsdp import fully_shard
 from fedcore.integrations.scripts.script_side.state import wrap_model
 from fedcore.tasks.errors import TaskRefusedError
 
-pytestmark = [pytest.mark.torch, pytest.mark.slow, pytest.mark.fresh_process]
+pytestmark = [pytest.mark.long, pytest.mark.fresh_process]
 
 
 @pytest.fixture

@@ -128,7 +128,6 @@ def test_a_worker_with_its_own_machine_keeps_all_gpus(tmp_path, monkeypatch):
 
 
 @pytest.mark.long
-@pytest.mark.torch
 def test_local_workers_run_one_process_under_torchrun_on_their_own_gpus(tmp_path, monkeypatch):
     (tmp_path / "job.yaml").write_text(JOB)
     (tmp_path / "train.py").write_text(ADDS_PROCESSES_AND_GPU)
@@ -141,7 +140,7 @@ def test_local_workers_run_one_process_under_torchrun_on_their_own_gpus(tmp_path
     np.testing.assert_array_equal(load_file(tmp_path / "run/model.safetensors")["w"], [2, 7])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["spawn", "fork", "forkserver"])
 def test_a_loop_in_a_child_process_is_refused_before_it_trains(tmp_path, method):
     with pytest.raises(TaskRefusedError, match=r"cannot reach the job.*task\.script\.processes"):
@@ -149,16 +148,14 @@ def test_a_loop_in_a_child_process_is_refused_before_it_trains(tmp_path, method)
     assert not (tmp_path / "trained").exists()
 
 
-@pytest.mark.slow
-@pytest.mark.torch
+@pytest.mark.long
 def test_a_script_that_its_loader_processes_run_again_is_told_of_the_guard(tmp_path):
     task, _ = start(tmp_path, LOADS_IN_PROCESSES + "main()")
     with pytest.raises(TaskRefusedError, match='under `if __name__ == "__main__":`'):
         task.train(task.initial_weights(0), Work(1, 0, 1))
 
 
-@pytest.mark.slow
-@pytest.mark.torch
+@pytest.mark.long
 def test_loader_processes_find_the_classes_of_a_guarded_script(tmp_path):
     task, _ = start(tmp_path, LOADS_IN_PROCESSES + with_main_guard("main()"))
     trained = task.train(task.initial_weights(0), Work(1, 0, 1))

@@ -34,6 +34,6 @@ print(model["w"])
 """
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_script_runs_alone():
     assert subprocess.check_output([sys.executable, "-c", _SCRIPT], text=True) == "[2.]\n"

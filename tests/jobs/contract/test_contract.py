@@ -7,14 +7,11 @@ import pytest
 
 from tests.jobs.contract.story import (
     USERS,
-    CommandLine,
-    PythonApi,
     Venue,
     tell_story,
     tell_story_of_phases,
 )
 
-pytestmark = pytest.mark.slow
 STUDY = {
     "study": {"purpose": "Try the hub.", "contact": "Study office"},
     "security": {"secureAggregation": {"mode": "off"}},
@@ -45,6 +42,7 @@ def federation(tmp_path_factory):
         stewards.join()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("user", USERS)
 def test_on_this_machine(user, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -52,14 +50,8 @@ def test_on_this_machine(user, tmp_path, monkeypatch):
     tell_story(venue, user(venue))
 
 
-# `Run` is the same at every place, so its story on this machine covers most of the one here.
-@pytest.mark.parametrize(
-    "user",
-    [
-        pytest.param(CommandLine, id="cli"),
-        pytest.param(PythonApi, id="python", marks=pytest.mark.long),
-    ],
-)
+@pytest.mark.long
+@pytest.mark.parametrize("user", USERS)
 @pytest.mark.studies
 def test_at_a_hub(user, federation, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -10,7 +10,7 @@ from fedcore.jobs.kubernetes.kubectl import Kubectl, Target
 from support.runs import wait_for_end
 from support.waiting import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 KUBECTL = """#!/bin/sh
 case $1 in
 config) echo '{"contexts": [{"name": "'$CURRENT'", "context": {"namespace": "team"}}]}' ;;

@@ -258,7 +258,7 @@ def test_following_ends_with_the_job_although_a_container_keeps_running(api, mon
     assert "[mnist-coordinator-1] one" in lines
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_stream_that_breaks_is_taken_up_where_it_was(api):
     said = [(1, "one"), (2, "two"), (3, "three")]
     pod = f"{PODS}/mnist-coordinator-1"

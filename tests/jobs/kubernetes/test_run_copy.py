@@ -127,7 +127,7 @@ def asked(tmp_path):
     return log.read_text().split() if log.exists() else []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_running_coordinator_is_asked_and_no_pod_is_made(tmp_path, kubectl, first_round):
     write_run(tmp_path / "volume", first_round)
     handle = find(Cluster(running(checkpointClaim="mnist-checkpoint"), [up()]), kubectl)
@@ -159,7 +159,7 @@ def test_a_running_coordinator_is_asked_and_no_pod_is_made(tmp_path, kubectl, fi
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_event_log_of_a_running_job_is_read_without_its_models(tmp_path, kubectl, first_round):
     write_run(tmp_path / "volume", first_round)
     handle = find(Cluster(running(checkpointClaim="mnist-checkpoint"), [up()]), kubectl)
@@ -168,7 +168,7 @@ def test_the_event_log_of_a_running_job_is_read_without_its_models(tmp_path, kub
     assert not (tmp_path / "runs").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_best_model_that_is_a_hard_link_to_the_final_one_is_copied(tmp_path, kubectl):
     names = ["model.safetensors", "best.safetensors"]
     (tmp_path / "volume" / names[0]).write_bytes(b"weights")
@@ -177,7 +177,7 @@ def test_a_best_model_that_is_a_hard_link_to_the_final_one_is_copied(tmp_path, k
     assert [(tmp_path / name).read_bytes() for name in names] == [b"weights"] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_result_files_are_copied_and_replace_earlier_copies(tmp_path, kubectl, first_round):
     write_run(tmp_path / "volume", first_round)
     results, cluster = (
@@ -194,7 +194,7 @@ def test_result_files_are_copied_and_replace_earlier_copies(tmp_path, kubectl, f
         }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_after_the_end_a_pod_reads_the_claim_once_and_is_taken_away(tmp_path, kubectl, first_round):
     write_run(tmp_path / "volume", first_round)
     cluster = Cluster(
@@ -212,7 +212,7 @@ def test_after_the_end_a_pod_reads_the_claim_once_and_is_taken_away(tmp_path, ku
     assert asked(tmp_path).count("create") == 2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_copy_replaces_neither_a_project_nor_the_original_run(tmp_path, kubectl, first_round):
     handle = find(Cluster(running(checkpointClaim="mnist-checkpoint"), [up()]), kubectl)
     folder = tmp_path / "mine"
@@ -230,7 +230,7 @@ def test_a_copy_replaces_neither_a_project_nor_the_original_run(tmp_path, kubect
         handle.files(folder)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_deleted_job_is_copied_only_to_the_chosen_directory(tmp_path, kubectl, first_round):
     write_run(tmp_path / "volume", first_round)
     metadata = dry_run_manifests(make_job(), make_settings({}))[-1]["metadata"]
@@ -291,7 +291,7 @@ def test_a_deleted_job_is_found_by_its_name_or_that_of_its_claim(kubectl):
         find(cluster, kubectl).stop()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_failed_fetch_is_reported_and_its_pod_is_removed(tmp_path, kubectl, monkeypatch):
     monkeypatch.setenv("REFUSE", "1")
     cluster = Cluster(
@@ -402,7 +402,7 @@ def test_the_pod_that_reads_goes_where_the_coordinator_could_and_changes_nothing
     assert spec["activeDeadlineSeconds"] > 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("phase", ["Running", "Suspended", "Queued"])
 def test_a_run_without_an_end_gives_its_newest_checkpoint(tmp_path, kubectl, first_round, phase):
     write_run(tmp_path / "volume", first_round)  # with the models of an earlier end
@@ -433,7 +433,7 @@ def test_a_reason_that_this_version_does_not_know_is_a_failure():
     assert take_snapshot(running()).result is None
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_stream_that_breaks_off_is_an_error(tmp_path, kubectl):
     (tmp_path / "bin/kubectl").write_text("#!/bin/sh\nprintf nonsense\n")
     with pytest.raises(JobError, match="cannot copy the run directory from pod p"):

@@ -59,7 +59,7 @@ def test_every_template_can_be_submitted(tmp_path, template):
     assert bool(shipped.requirements) == (tmp_path / "mine/requirements.txt").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_project_at_the_limit_fits_the_annotations_of_kubectl_apply(project, tmp_path):
     noise = random.Random(0).randbytes(2**20 - 8000)
     (project / "noise.bin").write_bytes(noise)
@@ -219,7 +219,7 @@ HOSPITALS = ["hospital-a", "hospital-b", "hospital-c", "hospital-d"]
 @pytest.mark.parametrize(
     ("folder", "validation_sites", "files"),
     [
-        pytest.param("statistics", (), None, marks=pytest.mark.slow),
+        pytest.param("statistics", (), None, marks=pytest.mark.long),
         ("network", ("hospital-d",), ["task.py"]),
     ],
 )
@@ -301,7 +301,7 @@ def test_without_a_terminal_data_is_uploaded_only_with_the_flag(project, name):
     assert name not in dry_run(project).stderr
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("folder", "change"),
     [("network", "entrypoint=task:tusk"), ("regression", "parameters.model=tusk")],

@@ -57,7 +57,7 @@ def run(tmp_path):
     return run
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("options", [(), ("--simulate",)])
 def test_each_worker_has_its_folder_and_the_variables_from_its_start(run, tmp_path, options):
     def check():
@@ -76,7 +76,7 @@ def test_each_worker_has_its_folder_and_the_variables_from_its_start(run, tmp_pa
     check()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_pattern_gives_each_match_a_worker_and_keeps_it_when_a_folder_is_added(run, tmp_path):
     folders = [tmp_path / "hospitals" / name for name in ("city", "north side", "south")]
     for folder in folders:
@@ -92,7 +92,7 @@ def test_a_pattern_gives_each_match_a_worker_and_keeps_it_when_a_folder_is_added
     assert not (tmp_path / "hospitals/annex/seen").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("options", "code", "message"),
     [
@@ -109,7 +109,7 @@ def test_missing_data_is_named(run, options, code, message):
     assert message in " ".join(said.replace("│", "").split())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [

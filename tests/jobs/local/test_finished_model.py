@@ -7,7 +7,7 @@ import pytest
 from fedcore.jobs.local.runs import find_model
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options",
     [[], ["--set=spec.strategy.entrypoint=fedcore.strategy:FedAvg"]],

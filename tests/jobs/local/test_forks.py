@@ -15,7 +15,7 @@ import pytest
 from fedcore.supervision.processes import COMMAND
 from support.limits import HANG_SECONDS
 
-pytestmark = [pytest.mark.slow, pytest.mark.linux]
+pytestmark = [pytest.mark.long, pytest.mark.linux]
 
 HAS_GPU = any(map(os.path.exists, ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")))
 PROBE = """
@@ -103,13 +103,11 @@ def test_a_fork_is_like_a_new_interpreter_and_has_no_file_of_the_runner(runs):
     ]
 
 
-@pytest.mark.torch
 def test_workers_share_pytorch_but_not_its_random_numbers(runs):
     seen = probe(runs, imports="import torch", more="[torch.rand(()).item()]")
     assert [one["shared"] for one in seen] == [not HAS_GPU] * 2
 
 
-@pytest.mark.torch
 def test_a_task_that_sets_a_variable_for_pytorch_imports_it_itself(runs):
     seen = probe(
         runs, first="os.environ['TORCH_SHOW_CPP_STACKTRACES'] = '0'", imports="import torch"

@@ -9,7 +9,7 @@ from safetensors.numpy import load_file
 from fedcore.privacy.ledger import read_ledger
 from tests.cluster.places import REPOSITORY
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.integration
 
 PRIVATE = ("--set=spec.task.entrypoint=private_task:PrivateMean", "--set=spec.privacy.epsilon=1")
 MASKED = ("--set=spec.security.secureAggregation.mode=required",)

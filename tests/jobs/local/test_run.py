@@ -32,7 +32,6 @@ def test_a_run_works_on_a_python_without_pidfd(runs, flags):
     assert done.exit_code == 0, done.stderr
 
 
-@pytest.mark.smoke
 def test_a_run_ends_well_and_leaves_no_process_behind(runs):
     done = runs.run("--json")
     assert done.exit_code == 0, done.stderr
@@ -65,7 +64,7 @@ def test_a_run_ends_well_and_leaves_no_process_behind(runs):
     assert runs.children() == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_plain_lines_and_last_words(runs):
     done = runs.run("--rounds", "1")
     assert done.stdout.startswith("✔ Succeeded: 1 round in ")
@@ -76,7 +75,7 @@ def test_plain_lines_and_last_words(runs):
     assert "\x1b" not in done.stdout + done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_signs_of_life_are_answered_after_rounds_without_a_loss(runs):
     process = runs.start(
         "-v", "--kill", "worker-1@2", *hold(runs.folder, "steps_task:speechless", 2)
@@ -88,7 +87,7 @@ def test_signs_of_life_are_answered_after_rounds_without_a_loss(runs):
     assert "HTTP 500" not in (runs.run_dir / "logs" / "worker-1.log").read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_worker_that_cannot_ever_work_ends_the_job(runs):
     fields = (
         "task.entrypoint=steps_task:refusing",
@@ -111,7 +110,7 @@ def test_a_worker_that_cannot_ever_work_ends_the_job(runs):
     assert "`fedcore logs run --role worker`" in told
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_coordinator_over_budget_ends_the_job_in_the_supervisors_words(runs):
     # Or the round may close before the random instant of the kill.
     held = hold(runs.folder, "steps_task:task", 2)
@@ -132,7 +131,7 @@ def test_a_coordinator_over_budget_ends_the_job_in_the_supervisors_words(runs):
     assert runs.children() == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_slow_worker_is_the_slowest_of_every_round(runs):
     done = runs.run("-q", "--slow", "worker-0=6")
     assert done.exit_code == 0, done.stderr
@@ -140,7 +139,7 @@ def test_a_slow_worker_is_the_slowest_of_every_round(runs):
     assert all(float(row["round_trip_max_s"]) > 0.8 for row in done.rounds)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_over_tls_a_run_ends_with_the_same_model(runs):
     """A worker and the coordinator die on the way: both come back to the same certificate."""
     plain = runs.run("--json")
@@ -189,7 +188,7 @@ def test_over_tls_a_run_ends_with_the_same_model(runs):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_interrupted_run_is_resumed_and_a_finished_one_refused(runs):
     process = runs.start("--rounds", "6")
     runs.wait_for(process, "round_closed")
@@ -225,7 +224,7 @@ def test_an_interrupted_run_is_resumed_and_a_finished_one_refused(runs):
     assert "has completed its" in refused.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_second_signal_kills(runs):
     (runs.folder / "steps_task.py").write_text(
         (runs.folder / "steps_task.py").read_text().replace("0.15", "60")
@@ -239,7 +238,7 @@ def test_a_second_signal_kills(runs):
     assert runs.children() == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_entrypoint_that_cannot_be_imported_is_found_before_anything_starts(runs):
     runs.job.write_text(runs.job.read_text().replace("steps_task:task", "my.task:task"))
     refused = runs.run("--json")
@@ -251,7 +250,7 @@ def test_an_entrypoint_that_cannot_be_imported_is_found_before_anything_starts(r
     assert not runs.run_dir.exists()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("data", "problem"), [("", "pass it with --data"), ("train.py", "train.py is a file")]
 )
@@ -268,7 +267,7 @@ def test_a_script_without_its_data_is_refused_before_anything_starts(runs, data,
     assert not runs.run_dir.exists()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_invalid_job_names_all_its_problems(runs):
     runs.job.write_text(
         runs.job.read_text()
@@ -282,14 +281,14 @@ def test_an_invalid_job_names_all_its_problems(runs):
     assert "error: 2 problems in job.yaml; nothing was started" in refused.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_fault_that_can_never_happen_is_refused(runs):
     refused = runs.run("--kill", "worker-7@2")
     assert refused.exit_code == 2
     assert "the job has 3 workers" in refused.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_run_ends_with_its_report_whatever_became_of_it(runs):
     done = runs.run(
         "--report", "--kill", "worker-1@2", "--set", "spec.workers.maxRestartsPerWorker=0"
@@ -308,7 +307,7 @@ def test_a_run_ends_with_its_report_whatever_became_of_it(runs):
     assert (runs.run_dir / "plots/quorum.png").is_file()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_running_and_an_interrupted_run_have_a_report(runs):
     process = runs.start("--report", "--json", "-v", "--rounds", "1000")
     runs.wait_for(process, "round_closed")
@@ -333,7 +332,7 @@ def test_a_running_and_an_interrupted_run_have_a_report(runs):
     assert again.rounds == stopped.rounds
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_without_what_draws_all_else_is_written_and_one_line_says_how_to_get_it(runs):
     (runs.folder / "matplotlib.py").write_text("raise ImportError('there is no matplotlib here')")
     (runs.folder / "sitecustomize.py").write_text(
@@ -354,7 +353,7 @@ def test_without_what_draws_all_else_is_written_and_one_line_says_how_to_get_it(
     assert INSTALL_HINT in later.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_report_that_cannot_be_drawn_changes_nothing_about_the_end(runs):
     (runs.folder / "sitecustomize.py").write_text(
         "import fedcore.reporting.write_report as w\nw.read_history = None\n"
@@ -368,7 +367,7 @@ def test_a_report_that_cannot_be_drawn_changes_nothing_about_the_end(runs):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_being_told_to_go_while_the_report_is_drawn_leaves_the_end_as_it_was(runs, number):
     (runs.folder / "jinja2.py").write_text(

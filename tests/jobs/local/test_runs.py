@@ -6,7 +6,7 @@ import pytest
 
 from support.runs import hold, release
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 def test_a_run_is_listed_explained_watched_and_stopped(runs):

@@ -91,7 +91,7 @@ def model(done):
     return hashlib.sha256((done.run_dir / "model.safetensors").read_bytes()).hexdigest()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_model_has_the_same_bytes_as_with_a_process_for_each_client(clients):
     # All take part: of a sample, a busy machine may lose a worker, which is then replaced by
     # another one.
@@ -116,7 +116,6 @@ def test_the_model_has_the_same_bytes_as_with_a_process_for_each_client(clients)
     )
 
 
-@pytest.mark.torch
 @pytest.mark.long
 def test_a_network_has_the_same_bytes_as_with_a_process_for_each_client(clients):
     chosen = {
@@ -133,7 +132,7 @@ def test_a_network_has_the_same_bytes_as_with_a_process_for_each_client(clients)
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 # The last evaluation creates every client.
 @pytest.mark.parametrize("count", [5000, pytest.param(100_000, marks=pytest.mark.long)])
 def test_many_clients_leave_no_traces_of_each(clients, count):
@@ -156,7 +155,6 @@ def test_many_clients_leave_no_traces_of_each(clients, count):
     assert sum(path.stat().st_size for path in done.run_dir.rglob("*") if path.is_file()) < 65_000
 
 
-@pytest.mark.smoke
 def test_a_client_keeps_its_state(clients):
     done = clients.run("-q", "--simulate", "--set", "spec.task.parameters.keeps=yes")
     model(done)
@@ -165,7 +163,7 @@ def test_a_client_keeps_its_state(clients):
     assert max(counts) > 1
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_update_that_would_be_refused_is_left_out(clients):
     done = clients.run(
         "-q",
@@ -184,7 +182,7 @@ def test_an_update_that_would_be_refused_is_left_out(clients):
     assert "has NaN or infinity at flat index 0" in logs
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_task_that_fails_ends_the_job_and_names_the_client(clients):
     done = clients.run(
         "-q",
@@ -198,7 +196,7 @@ def test_a_task_that_fails_ends_the_job_and_names_the_client(clients):
     assert "client 2: training failed: ValueError" in done.summary["message"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("kills", [1, pytest.param(10, marks=pytest.mark.long)])
 def test_killed_at_random_instants_it_resumes_with_the_same_bytes(clients, kills):
     chosen = (

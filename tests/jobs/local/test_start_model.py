@@ -19,7 +19,7 @@ def start_from(source):
     return f"--set=spec.task.initialWeights={source}"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_run_starts_from_the_last_success_and_keeps_its_copy(runs):
     def run_as(name, *options):
         return runs.command("run", "--no-report", f"--set=metadata.name={name}", *SMALL, *options)

@@ -41,7 +41,7 @@ def column(file, name):
     return [row[name] for row in csv.DictReader(file.read_text().splitlines())]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_table_has_means_and_deviations_and_marks_a_failing_setting():
     table = fedcore.sweep(grid={STEP: [-1, 5]}, seeds=[0, 2], changes={"spec.rounds": 3})
     failing, good = table
@@ -58,7 +58,7 @@ def test_the_table_has_means_and_deviations_and_marks_a_failing_setting():
     assert "4 runs, 4 of them done" in said
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
 def test_a_sweep_that_is_killed_repeats_and_loses_no_run(tmp_path, number):
     environment = os.environ | {"HOLD": str(tmp_path / "held")}
@@ -77,7 +77,7 @@ def test_a_sweep_that_is_killed_repeats_and_loses_no_run(tmp_path, number):
     assert column(interrupted.with_name("rounds.csv"), "resume") == ["0", "1"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_runs_are_kept_until_the_project_changes():
     Path("sweep.yaml").write_text("plain:\n")
     Path("notes.txt").touch()
@@ -91,7 +91,7 @@ def test_runs_are_kept_until_the_project_changes():
     assert column(FOLDER / "runs.csv", "client_worst_loss") == ["0.0", "-2.0"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_runs_inside_the_data_folder_are_kept_until_the_data_changes(monkeypatch):
     monkeypatch.setenv("FEDCORE_DATA", str(Path.cwd()))
     Path(".gitignore").write_text("rows.csv")
@@ -106,7 +106,7 @@ def test_runs_inside_the_data_folder_are_kept_until_the_data_changes(monkeypatch
     assert len(list(FOLDER.glob("*/model.safetensors"))) == 4
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_signal_at_the_end_of_a_run_stops_the_sweep():
     at_exit = "atexit.register(os.kill, find_process(context.state_dir.parents[1]), signal.SIGTERM)"
     imports = "import atexit\nfrom fedcore.runs.locks import find_process\n"
@@ -116,25 +116,25 @@ def test_a_signal_at_the_end_of_a_run_stops_the_sweep():
     assert len(list(FOLDER.glob("*/model.safetensors"))) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_misspelled_parameter_is_named_when_its_run_fails():
     assert "unknown" in sweep(f"--grid={STEP}s=1", code=1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_bad_setting_is_refused_before_any_run_starts():
     with pytest.raises(fedcore.RunError, match='the setting "bad" is invalid'):
         fedcore.sweep(settings={"good": {}, "bad": {"spec.workload.epoch": 2}})
     assert not FOLDER.exists()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_all_runs_must_start_from_the_same_model():
     with pytest.raises(fedcore.RunError, match="may change between the runs of a sweep"):
         fedcore.sweep(settings={"latest": {"spec.task.initialWeights": "job:weekly-*"}})
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_private_runs_with_one_seed_have_different_noise_and_their_budgets_add_up():
     Path("sweep.yaml").write_text("first:\nsecond:\n")
     assert "add up, to at most epsilon 1 " in sweep(
@@ -143,7 +143,7 @@ def test_private_runs_with_one_seed_have_different_noise_and_their_budgets_add_u
     assert len({file.read_bytes() for file in FOLDER.glob("*/model.safetensors")}) == 2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_run_can_simulate():
     job = Path("job.yaml")
     job.write_text(job.read_text().replace("  simulation: {clients: 3}\n", ""))
@@ -179,7 +179,7 @@ def test_a_figure_that_some_runs_lack_says_so():
     assert "7.000 (n=1)" in repr(SweepTable([run | {"target_round": 7}, run]))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_table_has_the_warnings_the_baselines_and_the_time_of_the_runs():
     # With a step of 2, one client's updates are NaN.
     step = "+ (np.nan if (self.step, self.index) == (2, 0) else self.step)"
@@ -197,7 +197,7 @@ def test_the_table_has_the_warnings_the_baselines_and_the_time_of_the_runs():
     assert {"alone_loss", "duration_s"} <= set(repr(table).split())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_runs_that_write_to_the_project_are_kept(monkeypatch):
     monkeypatch.setenv("FEDCORE_DATA", str(Path.cwd()))
     Path("model.txt").write_text("of a run before the sweep")

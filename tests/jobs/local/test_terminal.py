@@ -10,7 +10,7 @@ from support.limits import HANG_SECONDS
 from support.programs import program
 from support.waiting import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 DRAW = """
 from rich.console import Console

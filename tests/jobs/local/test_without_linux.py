@@ -109,7 +109,7 @@ def test_sites_with_secure_aggregation(tmp_path):
         assert (federation.delivered(site, job) / "model.safetensors").read_bytes() == model
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "target", tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"].values()
 )
@@ -124,7 +124,7 @@ def test_on_windows_a_command_points_to_wsl(target):
     assert (done.returncode, done.stdout, "WSL" in line) == (1, "", True)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_on_macos_no_process_is_forked(monkeypatch, tmp_path):
     with monkeypatch.context() as patch:
         patch.setattr(sys, "platform", "darwin")

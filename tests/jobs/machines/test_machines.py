@@ -18,7 +18,7 @@ from support.waiting import eventually
 from tests.cluster.places import REPOSITORY
 from tests.jobs.machines.hosts import open_lab
 
-pytestmark = [pytest.mark.slow, pytest.mark.linux, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.linux, pytest.mark.timeout(600)]
 
 FEDCORE = str(Path(sys.executable).with_name("fedcore"))
 JOB = """apiVersion: fedcore.dev/v1alpha1

@@ -8,7 +8,7 @@ from support.delivered import reported_metrics
 from support.limits import HANG_SECONDS
 from tests.cluster.places import REPOSITORY
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")

@@ -88,7 +88,7 @@ def script(tmp_path):
         assert_no_request_failed(run_dir)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_run_and_what_it_returns(script, tmp_path):
     out, err = script("""
 run = fedcore.run(steps, workers=2, rounds=3, quorum=100, parameters={"step": 2}, report=False,
@@ -119,7 +119,6 @@ print(run.weights["w"].tolist())
     assert again._repr_html_().count("<tr>") == 4
 
 
-@pytest.mark.torch
 def test_the_weights_of_a_module(tmp_path):
     torch = pytest.importorskip("torch")
     from safetensors.numpy import save_file
@@ -134,7 +133,7 @@ def test_the_weights_of_a_module(tmp_path):
     assert torch.equal(module.weight, saved.weight)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_failure_is_raised_with_its_cause(script):
     _, err = script("fedcore.run(broken, workers=2, rounds=1)").communicate(timeout=HANG_SECONDS)
     message = err.partition("fedcore.jobs.python_api.errors.RunError: ")[2]
@@ -143,7 +142,7 @@ def test_a_failure_is_raised_with_its_cause(script):
     assert ": row 17\n" in message
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
@@ -172,7 +171,7 @@ def test_an_invalid_job_leaves_nothing_behind(script, tmp_path, arguments, words
     assert not list(tmp_path.glob("runs/*"))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_version_is_imported_without_what_runs_jobs():
     code = (
         "import sys; before = set(sys.modules); import fedcore; print(*sorted(set(sys.modules) - "
@@ -198,7 +197,7 @@ def test_a_task_object_is_refused_with_what_to_pass():
         run("fedcore.tasks.mnist:numpy_task", run_dir="/usr")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_job_file_and_a_module_beside_it(script, tmp_path):
     (tmp_path / "project").mkdir()
     (tmp_path / "project/own_task.py").write_text(TASK)
@@ -214,7 +213,7 @@ spec: {rounds: 9, workers: {replicas: 2}, task: {entrypoint: "own_task:steps"}}
     assert out.startswith("✔ Succeeded: 1 round in "), err
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_interrupt_stops_a_run_that_can_be_continued(script, tmp_path):
     process = script('fedcore.run(steps, workers=2, rounds=1000, run_dir="run", report=False)')
     while "round_closed" not in process.stderr.readline():
@@ -240,7 +239,7 @@ def test_an_interrupt_stops_a_run_that_can_be_continued(script, tmp_path):
     assert out == "run\n", err
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_run_goes_on_meanwhile_and_ends_with_the_script(script, tmp_path):
     process = script("""
 run = fedcore.run(steps, workers=2, rounds=1000, wait=False)

@@ -39,7 +39,7 @@ def call(task, folder):
     return done.stdout.strip()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("cells", "result"),
     [
@@ -234,13 +234,13 @@ def test_a_task_brings_all_that_it_uses(execute, tmp_path, cells, result):
     assert call(namespace["task"], tmp_path) == result
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_partial_function(execute, tmp_path):
     namespace = execute("def add(n, x): return n + x")
     assert call(functools.partial(namespace["add"], 4), tmp_path) == "7"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_script_and_a_task_from_a_module(execute, tmp_path):
     script = "N = 4\ndef task(x):\n    return x + N\n"
     namespace = execute(script)
@@ -259,8 +259,7 @@ def test_a_script_and_a_task_from_a_module(execute, tmp_path):
         pytest.param(
             "[__import__('torch').ones(2)]",
             "[__import__('torch').zeros(2)]",
-            marks=pytest.mark.torch,
-        ),
+            marks=),
     ],
 )
 def test_the_module_changes_only_if_a_value_does(execute, made, other):

@@ -100,7 +100,7 @@ def test_format_and_encoding_follow_the_request(operator):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_promtool_finds_no_problem(operator):
     body, _ = scrape(operator.registry)
     done = subprocess.run(

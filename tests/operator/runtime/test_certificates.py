@@ -70,7 +70,7 @@ class Job:
         return raised.type is RpcFaultError
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_running_job_follows_a_change_of_authority(api, tmp_path):
     job = Job(api, tmp_path)
     try:

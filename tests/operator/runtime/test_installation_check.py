@@ -364,7 +364,7 @@ def test_a_coordinator_that_cannot_be_reached_is_named(monkeypatch):
     assert "of the coordinator is blocked (refused)" in error
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_scrape_is_seen_only_once_it_has_happened(tmp_path, monkeypatch):
     async def steps():
         async with aiohttp.ClientSession() as session:

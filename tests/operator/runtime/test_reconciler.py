@@ -270,7 +270,7 @@ def test_a_new_operator_only_repairs_what_was_changed(api):
     assert set(api.names("update")) == shared
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_pods_of_a_large_job_are_created_in_several_reconciles(api):
     api.job["spec"]["workers"]["replicas"] = 200
     counts = []

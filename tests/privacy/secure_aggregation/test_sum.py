@@ -16,7 +16,7 @@ def random_words(index, size=70_000):
     return np.random.default_rng(index).integers(0, 2**64, size, np.uint64)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @settings(max_examples=25, deadline=None)
 @given(st.data())
 def test_masked_sum_is_the_plain_one(data):

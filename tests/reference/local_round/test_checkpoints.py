@@ -5,7 +5,7 @@ tests/examples has the trainers.
 
 import pytest
 
-from support.tiers import slow_except
+from support.markers import long_except
 
 pytest.importorskip("torch")
 
@@ -19,7 +19,7 @@ from tests.reference.local_round.interrupted import (
     run_worker,
 )
 
-pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
+pytestmark = pytest.mark.fresh_process
 
 SPEC = {"rounds": 2, "workers.replicas": 1, "workload.epochs": 3, "task.script.path": "train.py"}
 _WHOLE_EPOCHS = """
@@ -46,7 +46,7 @@ torch.manual_seed(torch.distributed.get_rank())
 
 
 @pytest.mark.parametrize("way", ["task", "script"])
-@pytest.mark.parametrize("seed", slow_except(range(20), [0]))
+@pytest.mark.parametrize("seed", long_except(range(20), [0]))
 def test_a_random_job(tmp_path, way, seed):
     text, spec, fraction = draw_job(way, seed)
     assert_same_bytes(tmp_path, text, spec, seed, fraction)
@@ -57,7 +57,7 @@ def test_an_edited_rate_applies_after_a_restart(tmp_path, way):
     assert_edited_rate_applies(tmp_path, way, decays=True)
 
 
-@pytest.mark.parametrize("loader", slow_except(LOADERS, ["stream"]))
+@pytest.mark.parametrize("loader", long_except(LOADERS, ["stream"]))
 def test_each_kind_of_loader(tmp_path, loader):
     loop = LOOP.replace("*others", "samples=14")
     assert_same_bytes(

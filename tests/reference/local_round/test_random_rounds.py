@@ -6,24 +6,24 @@ from unittest.mock import patch
 import pytest
 
 from fedcore.engine.late_starts import LateStarts
-from support.tiers import slow_except
+from support.markers import long_except
 from tests.reference.local_round.ways import draw, draw_late
 
 pytest.importorskip("torch")
 
 from tests.reference.local_round.compare import check
 
-pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
+pytestmark = pytest.mark.fresh_process
 
 
 @pytest.mark.parametrize("way", ["task", "script"])
-@pytest.mark.parametrize("seed", slow_except(range(40), range(2)))
+@pytest.mark.parametrize("seed", long_except(range(40), range(2)))
 def test_a_job_equals_the_plain_loop_or_is_refused(tmp_path, way, seed):
     check(*draw(way, seed), tmp_path)
 
 
 @pytest.mark.parametrize("way", ["task", "script"])
-@pytest.mark.parametrize("seed", slow_except(range(12), [0]))
+@pytest.mark.parametrize("seed", long_except(range(12), [0]))
 def test_a_site_that_loads_slowly_returns_after_a_late_round(tmp_path, way, seed):
     check(*draw_late(way, seed), tmp_path)
 
@@ -32,7 +32,7 @@ _MASKED = {"security.secureAggregation.mode": "required"}
 _SAMPLED = {"quorum.workersPerRound": 4}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options",
     [_MASKED, _SAMPLED, _MASKED | _SAMPLED | {"workers.replicas": 8}],
@@ -59,14 +59,14 @@ def test_a_site_that_sits_out_a_round_returns(tmp_path, options):
     assert any((later, index) in counted for later in range(number + 1, rounds + 1))
 
 
-@pytest.mark.seeds
+@pytest.mark.long
 @pytest.mark.parametrize("way", ["task", "script"])
 @pytest.mark.parametrize("seed", range(40, 200))
 def test_many_jobs_equal_the_plain_loop_or_are_refused(tmp_path, way, seed):
     check(*draw(way, seed), tmp_path)
 
 
-@pytest.mark.seeds
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(12, 100))
 def test_many_sites_that_load_slowly_return(tmp_path, seed):
     check(*draw_late("script", seed), tmp_path)

@@ -23,7 +23,7 @@ SLACK_SECONDS = 15 + STEP_SECONDS
 
 
 def seeds(quick, total):
-    more = [pytest.param(seed, marks=pytest.mark.seeds) for seed in range(quick, total)]
+    more = [pytest.param(seed, marks=pytest.mark.long) for seed in range(quick, total)]
     return pytest.mark.parametrize("seed", [*range(quick), *more])
 
 

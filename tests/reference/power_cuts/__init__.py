@@ -1,1 +1,1 @@
-"""Kill a worker between its last step and the commit, and lose what it has not synced."""
+"""Cut the power of a worker or of the coordinator, which loses what it has not synced."""

@@ -12,7 +12,6 @@ from collections import Counter
 from concurrent.futures import Future
 from contextlib import ExitStack, closing
 from itertools import product
-from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -24,9 +23,9 @@ from fedcore.client.transport.errors import HttpStatusError, TransientError
 from fedcore.tasks import Trained
 from fedcore.worker import gate
 from fedcore.worker.saved_work import state_saver
-from support.volatile_disk import VolatileDisk
 from tests.reference import harness
 from tests.reference.jobs import Faults, Scenario, expand
+from tests.reference.power_cuts.disk import VolatileDisk
 
 WORKERS = 5
 ROUNDS = 3
@@ -268,8 +267,8 @@ class PowerCutHistory:
         return self._rng.choices([None, "broken", "damaged"], [8, 1, 1])[0]
 
     def _sync(self, descriptor):
-        path = Path(f"/proc/self/fd/{descriptor}").readlink()
-        if path.is_relative_to(self._disk.folder):
+        path = self._disk.find(descriptor)
+        if path is not None:
             self.tick(is_sync=True)
             self._disk.sync(path)
             self.tick()

@@ -13,7 +13,7 @@ import pytest
 
 from fedcore.engine.state import Stage
 from tests.reference.jobs import Faults, Scenario, expand
-from tests.reference.restart_files.power_cut import CutJob, list_files, play
+from tests.reference.restart_files.snapshot import CutJob, list_files, play
 
 _STATE = "state-*/worker-*/.fedcore"
 READ_BACK = {
@@ -96,7 +96,7 @@ def _when_the_sum_is_stored(engine, _folder):
 
 
 _TASK = {
-    "task.entrypoint": "tests.reference.restart_files.power_cut:CheckpointingTask",
+    "task.entrypoint": "tests.reference.restart_files.snapshot:CheckpointingTask",
     "task.checkpointSeconds": 1,
     "aggregation.serverOptimizer": "fedavgm",
     "transport.compression": True,
@@ -219,9 +219,9 @@ def from_another_run(cut, name):
 
 def _marked(value, name):
     """Return a test's parameter that needs a job. ``make test`` runs only that of a task."""
-    marks = [] if name == "task" else [pytest.mark.slow]
+    marks = [] if name == "task" else [pytest.mark.long]
     if name == "script":
-        marks += [pytest.mark.torch, pytest.mark.fresh_process]
+        marks += [pytest.mark.fresh_process]
     return pytest.param(value, marks=marks)
 
 
@@ -241,7 +241,7 @@ def test_all_files_are_listed_and_an_intact_copy_gives_the_same_model(cut, name)
         assert job.intact.models == job.undisturbed.models
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("damage", [flipped, cut_short, from_another_run])
 @pytest.mark.parametrize("pattern", [_marked(*entry) for entry in READ_BACK.items()])
 def test_a_damaged_file_gives_the_right_model_or_a_stop_that_names_it(cut, pattern, damage):
@@ -254,7 +254,7 @@ def test_a_damaged_file_gives_the_right_model_or_a_stop_that_names_it(cut, patte
     ("name", "pattern"),
     [
         ("task", "run/versions/000002.*"),
-        pytest.param("sites", "run/masked-sum/*", marks=pytest.mark.slow),
+        pytest.param("sites", "run/masked-sum/*", marks=pytest.mark.long),
     ],
 )
 def test_files_that_match_each_other_are_not_taken_from_another_run(cut, name, pattern):
@@ -262,7 +262,7 @@ def test_files_that_match_each_other_are_not_taken_from_another_run(cut, name, p
     job.assert_right_or_stopped({file: from_another_run(job, file) for file in job.find(pattern)})
 
 
-@pytest.mark.parametrize("damage", [flipped, pytest.param(cut_short, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("damage", [flipped, pytest.param(cut_short, marks=pytest.mark.long)])
 def test_the_summary_says_that_its_events_were_damaged(cut, damage):
     job = cut("task")
     played = job.resume({"run/events.jsonl": damage(job, "run/events.jsonl")})
@@ -282,7 +282,7 @@ def test_a_run_gets_its_client_state_back_after_another_has_used_the_folder(cut,
     assert played.models == job.intact.models, played.stops
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("pattern", ["state-*/client-*/.fedcore/state/*", "run/privacy.ledger"])
 def test_a_private_simulation_refuses_the_files_of_another_run(cut, pattern):
     job = cut("private simulation")

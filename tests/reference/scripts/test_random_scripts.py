@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from support.tiers import slow_except
+from support.markers import long_except
 from tests.reference.jobs import Faults, Scenario
 from tests.reference.scripts.idioms import (
     IDIOMS,
@@ -32,7 +32,7 @@ from tests.reference.scripts.compare import ScriptCopy, check, check_seed
 from tests.reference.scripts.kills import check_interrupted
 from tests.reference.scripts.threads import run_script
 
-pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
+pytestmark = pytest.mark.fresh_process
 
 _BATCH = 100
 _ALL_IDIOMS = IDIOMS | LOOP_IDIOMS | VARIABLE_IDIOMS
@@ -66,12 +66,12 @@ def test_script_that_reveals_a_former_bug_equals_the_reference(script, scenario)
     check(script, scenario)
 
 
-@pytest.mark.parametrize("seed", slow_except(SHORT_RUN, [1]))
+@pytest.mark.parametrize("seed", long_except(SHORT_RUN, [1]))
 def test_script_equals_the_reference(seed):
     check_seed(seed)
 
 
-@pytest.mark.seeds
+@pytest.mark.long
 @pytest.mark.parametrize("first", LONG_RUN[::_BATCH])
 def test_many_scripts_equal_the_reference(first):
     for seed in range(first, first + _BATCH):
@@ -97,7 +97,7 @@ def test_the_short_run_has_every_idiom():
     }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_straggler_trains_fewer_whole_epochs():
     options = {
         "rounds": 3,
@@ -110,13 +110,13 @@ def test_a_straggler_trains_fewer_whole_epochs():
     assert [epochs[number, 2] for number in (1, 2, 3)] == [1, 1, 1]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(8))
 def test_balanced_script_equals_the_reference(seed):
     check(*draw_balanced(seed))
 
 
-@pytest.mark.seeds
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(8, 100))
 def test_many_balanced_scripts_equal_the_reference(seed):
     check(*draw_balanced(seed))
@@ -180,13 +180,13 @@ def test_a_refused_script_fails_the_job_without_a_restart(tmp_path, ending, epoc
     assert advice in summary["message"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
 def test_kills_within_epochs_change_no_byte(seed):
     check_interrupted(seed)
 
 
-@pytest.mark.seeds
+@pytest.mark.long
 @pytest.mark.parametrize("first", range(12, 412, 50))
 def test_kills_within_epochs_change_no_byte_of_many_scripts(first):
     for seed in range(first, first + 50):

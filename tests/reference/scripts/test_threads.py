@@ -9,7 +9,7 @@ from fedcore.integrations.scripts.worker_side.task import load_script
 from fedcore.tasks.context import Context
 from tests.reference.scripts.threads import script_threads
 
-pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
+pytestmark = pytest.mark.fresh_process
 
 SCRIPT = """
 import numpy as np

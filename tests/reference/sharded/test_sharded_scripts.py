@@ -19,7 +19,7 @@ from tests.reference.sharded.compare import (
 )
 from tests.reference.sharded.ways import script_text
 
-pytestmark = [pytest.mark.torch, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("case", CASES)

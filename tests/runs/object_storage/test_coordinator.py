@@ -361,7 +361,7 @@ def test_a_new_job_with_other_code_is_refused(tmp_path, rounds):
     assert manifest() == before
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("uid", ["first", "created again"])
 def test_a_job_continues_its_run_with_other_code_and_the_run_records_that(tmp_path, uid):
     with Pod(tmp_path / "first", rounds=1, code="image=a").running() as worker:

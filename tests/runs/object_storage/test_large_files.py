@@ -16,7 +16,7 @@ from fedcore.runs.object_storage.errors import BucketUnavailableError
 from fedcore.runs.object_storage.multipart import MultipartClient
 from support.store_proxy import start_store_proxy
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 PART_BYTES = 5 * 2**20
 """The least that S3 allows."""

@@ -47,7 +47,7 @@ def local(tmp_path):
     made.kill()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_run_continues_on_another_machine_and_is_read_from_the_bucket(
     local, url, tmp_path, monkeypatch, capsys
 ):
@@ -76,7 +76,7 @@ def test_a_run_continues_on_another_machine_and_is_read_from_the_bucket(
         assert (copy / name).read_bytes() == (second.run_dir / name).read_bytes()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_errors_say_what_is_wrong(url, monkeypatch):
     with pytest.raises(BucketError, match="s3://nowhere/run: NoSuchBucket"):
         Manifest.read(Bucket("s3://nowhere/run", 60))
@@ -88,7 +88,7 @@ def test_errors_say_what_is_wrong(url, monkeypatch):
         Manifest.read(Bucket(url, 0))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_credentials_from_an_agent_as_with_eks_pod_identity(url, seaweedfs, monkeypatch, tmp_path):
     tokens = []
 

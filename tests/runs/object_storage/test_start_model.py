@@ -20,7 +20,7 @@ from fedcore.runs.object_storage.errors import BucketError
 from fedcore.spec import API_VERSION, KIND
 from fedcore.spec.loading import parse_job
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 MODEL = save({"w": np.arange(5_000_000, dtype=np.float32)}, metadata={"note": "marker"})
 

@@ -229,7 +229,7 @@ def test_a_commit_during_a_takeover_is_not_lost(machine, intercept):
     assert f"{VERSIONS}/000001.json" in old.files
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("fault", [fail, lose_response])
 def test_failed_and_ambiguous_requests_are_repeated(machine, intercept, fault):
     intercept(MANIFEST, fault)

@@ -140,7 +140,7 @@ def records(path):
         data = data[12 + length + 4 :]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_tensorboard_has_the_figures_of_rounds_csv(folder, rounds):
     from tensorboardX.proto.event_pb2 import Event
 
@@ -160,7 +160,7 @@ def test_tensorboard_has_the_figures_of_rounds_csv(folder, rounds):
     assert json.loads(texts["job"])["spec"]["rounds"] == 3
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_mlflow_has_the_figures_of_rounds_csv(folder, rounds):
     [run] = [path.parent for path in (folder / "mlruns").glob("*/*/meta.yaml")]
     found = {}
@@ -179,7 +179,7 @@ def test_mlflow_has_the_figures_of_rounds_csv(folder, rounds):
     assert "status: 3" in (run / "meta.yaml").read_text()  # FINISHED
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_one_that_raises_is_counted_logged_once_and_turned_off(folder):
     log = (folder / "run" / "logs" / "coordinator.log").read_text()
     assert log.count("tracker_failed tracker=own_trackers:Raises") == 1
@@ -217,7 +217,7 @@ def run(folder, *arguments, **environment):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_one_that_blocks_for_ever_fails_no_run(folder):
     done = run(
         folder,
@@ -233,7 +233,7 @@ def test_one_that_blocks_for_ever_fails_no_run(folder):
     assert "tracker_not_told tracker=own_trackers:Blocks calls=5" in log
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_resumed_run_goes_on_in_the_same_mlflow_run(tmp_path):
     """In a process of its own: MLflow keeps global state, and warns of what this project does not
     do.
@@ -271,7 +271,7 @@ tracker.on_run_end({{"phase": "Failed", "reason": "QuorumLost", "message": "too 
     assert "status: 4" in (metric.parents[1] / "meta.yaml").read_text()  # FAILED
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("variables", "flags", "said"),
     [
@@ -295,7 +295,7 @@ def test_run_refuses_before_it_starts(folder, variables, flags, said):
     assert not (folder / "refused").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_failures_are_in_the_metrics(tmp_path, monkeypatch):
     (tmp_path / "own_trackers.py").write_text(OWN)
     monkeypatch.setenv("PYTHONPATH", import_path(tmp_path))
@@ -310,7 +310,7 @@ def test_failures_are_in_the_metrics(tmp_path, monkeypatch):
         stop_coordinator(coordinator)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_one_that_keeps_the_interpreter_does_not_keep_the_process(tmp_path, monkeypatch):
     (tmp_path / "own_trackers.py").write_text(KEEPS)
     monkeypatch.setenv("PYTHONPATH", import_path(tmp_path))
@@ -327,7 +327,7 @@ def import_path(folder):
     return os.pathsep.join([str(folder), *filter(None, [os.environ.get("PYTHONPATH")])])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_coordinator_refuses_before_it_starts(folder):
     command = [
         sys.executable,

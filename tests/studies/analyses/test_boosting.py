@@ -84,7 +84,7 @@ def load(run):
     return xgboost.Booster(model_file=bytearray(run.files["model.json"]))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("objective", "ours", "theirs"),
     [
@@ -110,7 +110,7 @@ def test_predictions_on_binned_data_equal_those_of_xgboost(tmp_path, objective, 
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_raw_data_gives_the_auc_of_xgboost_and_a_model_that_does_not_depend_on_who_has_which_row(
     tmp_path,
 ):
@@ -132,7 +132,7 @@ def test_raw_data_gives_the_auc_of_xgboost_and_a_model_that_does_not_depend_on_w
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("objective", OBJECTIVES)
 def test_validation_metrics_are_those_of_the_exported_model(tmp_path, objective):
     table, given = (
@@ -163,7 +163,7 @@ def test_validation_metrics_are_those_of_the_exported_model(tmp_path, objective)
     assert to_xgboost(run.weights).encode() == run.files["model.json"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_site_applies_each_tree_once_and_rebuilds_its_margins_after_a_restart(
     tmp_path, monkeypatch
 ):
@@ -219,7 +219,7 @@ def random_job(seed):
     }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(9))
 def test_neither_the_compiled_loops_nor_what_a_site_remembers_change_the_model(seed, monkeypatch):
     class Forgetful(Site):
@@ -434,7 +434,7 @@ def run_boosting(folder, options, faults=None, **parameters):
     return record, (folder / "run/results/model.json").read_bytes()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_job_has_the_same_bytes_simulated_and_with_secure_aggregation_and_crashes(
     tmp_path_factory,
 ):
@@ -452,7 +452,7 @@ def test_a_job_has_the_same_bytes_simulated_and_with_secure_aggregation_and_cras
     assert secure == simulated
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_early_stopping_counts_trees_and_keeps_the_best_model(tmp_path):
     record, model = run_boosting(
         tmp_path,

@@ -30,7 +30,6 @@ def context(tmp_path):
     )
 
 
-@pytest.mark.torch
 @pytest.mark.parametrize("target", TARGETS.values())
 def test_a_step_equals_that_of_pytorch(context, target):
     import torch
@@ -141,7 +140,7 @@ SITES = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options",
     [

@@ -59,7 +59,7 @@ def fedcore(*words, code=0):
     return (errors if code else output).getvalue()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", MODELS)
 def test_predictions_depend_neither_on_how_a_table_is_stored_nor_on_its_other_rows(files, name):
     model = load_model(train(name, files))
@@ -71,7 +71,7 @@ def test_predictions_depend_neither_on_how_a_table_is_stored_nor_on_its_other_ro
             np.testing.assert_allclose(model.predict(table[rows]), expected[rows], rtol=1e-12)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "name", [name for name in MODELS if not name.endswith(("cox", "poisson", "linear", "logistic"))]
 )
@@ -90,7 +90,7 @@ def test_a_validation_reports_the_loss_of_the_predictions(files, name):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", CLASSIFIERS)
 def test_a_table_that_does_not_fit_is_refused_unless_it_is_mapped(files, name, tmp_path):
     def predict(table, *options, code=0):
@@ -132,7 +132,7 @@ def run_exported(folder, *words):
                 del sys.modules[module]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "identifiers",
     [
@@ -223,7 +223,7 @@ def test_a_folder_keeps_the_identifiers_of_each_file(files, tmp_path):
         assert pl.read_parquet(tmp_path / "out.parquet")["id"].to_list() == expected
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["regression-cox", "boosting-multiclass"])
 def test_an_exported_script_predicts_the_same_and_cannot_have_imported_fedcore(
     files, name, tmp_path
@@ -240,7 +240,7 @@ def test_an_exported_script_predicts_the_same_and_cannot_have_imported_fedcore(
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["regression-logistic", "boosting-multiclass"])
 def test_an_exported_script_refuses_a_model_that_is_read_differently(files, name, tmp_path):
     fedcore("export", train(name, files), "-o", tmp_path / "model")
@@ -257,7 +257,7 @@ def test_an_exported_script_refuses_a_model_that_is_read_differently(files, name
     assert not (tmp_path / "out.csv").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", MODELS)
 def test_the_rows_that_check_an_export_do_not_depend_on_the_records(files, name, tmp_path):
     other = tmp_path / "other.csv"
@@ -287,7 +287,7 @@ def test_rows_are_made_up_for_formulas_that_restrict_their_columns(files, terms,
     run_check(model.predict, check)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("objective", TARGETS)
 def test_the_onnx_graph_is_valid_and_predicts_the_same(files, objective):
     model, table = load_model(train(f"network-{objective}", files)), draw_table(3)
@@ -308,7 +308,7 @@ def site_task(context):
     return create_task("network-binary", file, context.index)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_model_is_found_in_a_run_at_a_hub_in_a_copy_from_a_cluster_and_at_a_site(
     files, tmp_path, monkeypatch
 ):
@@ -365,7 +365,7 @@ def test_a_column_without_values_causes_a_warning(files, name, tmp_path, capsys)
     assert "warning: ward has no values" in capsys.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_cox_model_with_times_predicts_and_exports_risks(files, tmp_path):
     path = train("regression-cox", files, tmp_path / "risk.safetensors", times="2.5, 4")
     predicted = pl.read_csv(fedcore("predict", path, files[1]).encode())

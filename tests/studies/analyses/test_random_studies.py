@@ -12,7 +12,7 @@ from fedcore_studies.analyses.regression.analysis import Regression
 from fedcore_studies.analyses.statistics.analysis import TableOne
 from support.random_studies import VARIABLES, RandomStudy
 
-SEEDS = [*range(10), *(pytest.param(seed, marks=pytest.mark.seeds) for seed in range(10, 300))]
+SEEDS = [*range(10), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(10, 300))]
 OUTCOMES = {
     "linear": ("days", ["days"]),
     "poisson": ("days", ["days"]),

@@ -104,7 +104,7 @@ def test_the_terms_say_whether_the_site_has_to_trust_the_organizer(offered, tmp_
     assert "trust" not in said
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("slots", "workers", "members", "per_round", "said"),
     [
@@ -274,7 +274,7 @@ CURVES = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("analysis", "parameters", "warning"),
     [
@@ -308,7 +308,7 @@ def test_the_level_of_an_analysis_does_not_depend_on_its_declaration(
     assert "would count more than once" in offered(indexes=(0, 1))
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_dataset_is_checked_and_keeps_the_rules_that_are_not_given(site, tmp_path):
     (tmp_path / "stays.csv").write_text("1;63,5;-9\n2;44,0;200\n")
     table = [
@@ -394,7 +394,7 @@ def test_code_from_the_hub_is_turned_on_and_off(site, tmp_path, monkeypatch):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_privacy_budget_stays_with_its_dataset(site, offered, tmp_path):
     for export in "old", "new":
         (tmp_path / export).mkdir()

@@ -252,7 +252,7 @@ def finish_late(site, folder):
         release_locks(options.state_dir)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("restart", ["never", "from its directory", "from a bucket"])
 def test_a_site_that_was_away_downloads_the_final_model_and_finishes(
     serve, tmp_path, monkeypatch, restart

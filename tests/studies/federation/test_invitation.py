@@ -74,7 +74,7 @@ def admitted():
     return HubDirectory(Path("hub")).read().keys
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_public_keys_reach_the_hub_and_private_ones_stay(replies):
     assert "no reply yet" in fedcore("sites")
     said = fedcore(*ADMIT, *replies)
@@ -124,7 +124,7 @@ def test_a_false_key_changes_the_fingerprint_or_is_noticed_by_its_owner(replies)
         assert not forged.lists("c", key)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_joining_and_admitting_again_change_nothing(replies):
     fedcore(*ADMIT, *replies)
     before = files()
@@ -135,7 +135,7 @@ def test_joining_and_admitting_again_change_nothing(replies):
     assert "is not from other" in refused(*INIT, "--hub-dir", "other")
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_dataset_stays_with_its_hub(replies):
     def offered():
         policy = SitePolicy.read(Path("a/site.yaml"))
@@ -152,7 +152,7 @@ def test_a_dataset_stays_with_its_hub(replies):
     assert offered() == {"https://moved.example.org": ["scans"], "https://other.example.org": []}
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_each_hub_knows_a_site_by_a_different_key(replies):
     """Otherwise one hub could relay the other's challenge, and use the answer there."""
     first = Reply.read(Path("a/a.reply")).public_key
@@ -168,7 +168,7 @@ def test_each_hub_knows_a_site_by_a_different_key(replies):
     assert "the same key" in fedcore("site", "run", folder="a", code=2)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_sites_are_added_and_removed(replies):
     fedcore("invite", "d")
     fedcore(*JOIN, "d", folder="d")
@@ -183,7 +183,7 @@ def test_sites_are_added_and_removed(replies):
     assert "a" in admitted()
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_bad_invitations_are_refused(replies):
     file = Path("federation.invitation")
     text = file.read_text()
@@ -204,7 +204,7 @@ def test_bad_invitations_are_refused(replies):
     assert f"written by FedCore 9.0; this is {build_version()}" in refused(*JOIN, "a", folder="d")
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_bad_replies_are_refused(replies):
     fedcore(*ADMIT, replies[0])
     fedcore(*JOIN, "a", folder="impostor")

@@ -49,7 +49,7 @@ def packed(folder):
     }
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("draws", [True, False], ids=["with matplotlib", "without"])
 def test_sites_get_the_results_but_nothing_about_a_single_site(
     tmp_path, two_rounds, monkeypatch, draws
@@ -63,7 +63,7 @@ def test_sites_get_the_results_but_nothing_about_a_single_site(
     assert [text for text in (*PRIVATE, str(tmp_path)) if text in "".join(files.values())] == []
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_organizer_sees_all_of_it_under_the_names_of_the_sites(tmp_path, two_rounds):
     write_run(tmp_path, two_rounds)
     page = write_report(tmp_path, rebuild(tmp_path)).read_text()
@@ -148,7 +148,7 @@ def test_a_metric_of_one_site_does_not_reach_the_others(
     assert "no best model" not in files[REPORT]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("shared", [True, False])
 def test_the_training_loss_of_one_site_is_not_plotted_for_the_others(tmp_path, two_rounds, shared):
     def report(event):

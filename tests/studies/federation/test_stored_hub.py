@@ -18,7 +18,7 @@ from tests.stored.commands import fedcore, read_files
 from tests.stored.projects.hold import FOLDER
 from tests.stored.scenarios import SITES, list_formats, unpack
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.integration
 
 
 class StoredFederation(WarmFederation):

@@ -30,7 +30,7 @@ def test_a_history_that_revealed_a_former_hole_has_no_problem(seed):
             batch,
             kind,
             id=f"{batch.start}-{kind}",
-            marks=pytest.mark.seeds if len(batch) > 100 else pytest.mark.slow,
+            marks=pytest.mark.long if len(batch) > 100 else pytest.mark.integration,
         )
         for batch in _BATCHES
         for kind in sorted(set(map(kind_of, batch)))

@@ -162,7 +162,7 @@ def test_the_audit_log_has_the_content_of_each_call_before_it_leaves(monkeypatch
     assert find_unrecorded(monkeypatch) == (CHECKS.keys(), set())
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("event", "calls"),
     [

@@ -20,7 +20,7 @@ from support.local_federation import write_project
 from support.messenger import Transcript
 from support.waiting import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 SITES = ["a", "b", "c"]
 PETS = named_hash("classes", "cat dog")

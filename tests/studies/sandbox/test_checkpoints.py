@@ -12,7 +12,7 @@ pytest.importorskip("torch")
 
 from tests.reference.local_round.interrupted import Faults, InterruptedWorker
 
-pytestmark = [pytest.mark.slow, pytest.mark.linux]
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 _TASK = """
 import numpy as np

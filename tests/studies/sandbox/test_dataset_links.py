@@ -62,7 +62,7 @@ def test_no_code_starts_with_a_link_that_would_dangle(tmp_path, target, allowed,
     assert str(tmp_path / lacking) in status.specifics
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.linux
 @pytest.mark.parametrize(
     ("target", "allowed", "shared"),

@@ -4,7 +4,7 @@ import pytest
 
 from support.escapes import check_escapes
 
-pytestmark = [pytest.mark.slow, pytest.mark.linux]
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 TASK = """
 import numpy as np

@@ -13,7 +13,7 @@ from fedcore_studies.sandbox.settings import SandboxSettings
 from support.programs import program
 from tests.studies.analyses.test_holdout import CODEBOOK, draw_stays
 
-pytestmark = [pytest.mark.slow, pytest.mark.linux]
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 _TASK = """
 import os

@@ -19,7 +19,7 @@ from support.programs import program
 from support.waiting import eventually
 from tests.studies.sandbox.test_limits import TASK, WORK
 
-pytestmark = [pytest.mark.linux]
+pytestmark = pytest.mark.linux
 
 # It passes on neither descriptors nor signals, labels each line, and adds lines of its own.
 _NOISY = """
@@ -65,7 +65,7 @@ def await_release(folder):
     assert not [*folder.glob("shared/allocations/*")]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_other_output_does_not_disturb_the_line(tmp_path, capsys):
     training = "os.write(1, bytes(range(256)) * 99)\nprint('own line')\nweights['w'] += 1"
     task = start(tmp_path, training, command=(sys.executable, "-c", _NOISY))
@@ -76,7 +76,7 @@ def test_other_output_does_not_disturb_the_line(tmp_path, capsys):
     eventually(lambda: log.append(capsys.readouterr().err) or "own line" in "".join(log))
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("training", "settings", "problem"),
     [
@@ -96,7 +96,7 @@ def test_a_failure_of_the_code_is_no_interruption(tmp_path, training, settings, 
     assert raised.value.status.is_task_failure
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_child_that_hangs_is_killed(tmp_path):
     task = start(tmp_path, "forever()")
     task._process._stall_seconds = 0.3  # only now, because the start may take any time
@@ -105,7 +105,7 @@ def test_a_child_that_hangs_is_killed(tmp_path):
     await_release(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_an_idle_child_is_replaced_until_the_data_has_changed(tmp_path):
     task = start(tmp_path, "weights['w'] += 1", idle_seconds=1)
     await_release(tmp_path)
@@ -117,7 +117,7 @@ def test_an_idle_child_is_replaced_until_the_data_has_changed(tmp_path):
     assert raised.value.status.reason is ExitReason.LEFT
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_script_that_has_paused_in_its_epoch_keeps_its_allocation(tmp_path):
     task = start(tmp_path, script=_PAUSES)
     train(task)
@@ -151,7 +151,7 @@ for epoch in fedcore.epochs(2, model := {"w": np.zeros(3)}, Memory(), samples=40
 """
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("command", [("env",), None])
 def test_only_a_launched_script_saves_its_state_before_it_is_asked_to(tmp_path, command):
     def count_files():
@@ -164,7 +164,7 @@ def test_only_a_launched_script_saves_its_state_before_it_is_asked_to(tmp_path, 
     assert count_files() == 2
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_late_script_loads_again_in_its_child(tmp_path, capfd):
     task = start(tmp_path, script=_COUNTS_STARTS)
     task.train({"w": np.zeros(3)}, Work(epochs=1, seed=0, round=1, steps=2))
@@ -178,7 +178,7 @@ def test_a_late_script_loads_again_in_its_child(tmp_path, capfd):
     eventually(has_started_twice)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_an_answer_after_the_schedulers_signal_is_not_used(tmp_path):
     task = start(tmp_path, "while not work.superseded(): work.report(0.5)")
     keeper = psutil.Process(task._process._process.pid)
@@ -192,7 +192,7 @@ def test_an_answer_after_the_schedulers_signal_is_not_used(tmp_path):
     await_release(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_childs_files_follow_it_when_the_launcher_is_added_and_removed(tmp_path):
     training = """
 with open(self.folder / "rounds", "a") as file:
@@ -203,7 +203,7 @@ weights["w"][:] = (self.folder / "rounds").stat().st_size
     assert [train(start(tmp_path, training, command=one))[0] for one in commands] == [1, 2, 3, 4]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("command", "problem"),
     [(("absent",), "absent: No such file"), (("sh", "-c", "echo No way; exit 3"), r"3 \(No way\)")],

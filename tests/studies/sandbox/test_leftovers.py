@@ -7,7 +7,7 @@ import pytest
 
 from support.programs import program
 
-pytestmark = [pytest.mark.slow, pytest.mark.linux]
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 PLANT_AND_DISCARD = """
 import os, sys

@@ -15,7 +15,7 @@ from fedcore_studies.sandbox.settings import SandboxSettings
 from fedcore_studies.sandbox.start import start_task
 from support.programs import program
 
-pytestmark = [pytest.mark.slow, pytest.mark.linux]
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 WORK = Work(epochs=1, seed=0, round=1)
 TASK = """

@@ -44,7 +44,7 @@ def list_visible(cache, models, read=()):
         return subprocess.check_output(command, env=clean_environment(), text=True).splitlines()
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.linux
 @pytest.mark.parametrize("is_on_import_path", [False, True])
 def test_code_sees_only_named_models(cache, monkeypatch, is_on_import_path):

@@ -10,7 +10,7 @@ from fedcore_studies.sandbox.settings import SandboxSettings
 from support.extension import REPOSITORY
 from support.programs import program
 
-pytestmark = [pytest.mark.slow, pytest.mark.linux]
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 VISIBLE = ["fedcore/version.py", "studies/fedcore_studies/extension.py"]
 HIDDEN = ["pyproject.toml", "studies/pyproject.toml", "tests/conftest.py"]

@@ -14,7 +14,7 @@ from fedcore.simulation.baselines.trainer import BaselineTrainer
 from support.isolated import BASE, EVALUATE, FINISH, ProjectRun, assert_same_result
 from support.main_guard import with_main_guard
 
-pytestmark = [pytest.mark.slow, pytest.mark.linux]
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 _EVALUATION = """
 import numpy as np, fedcore
@@ -153,20 +153,17 @@ def test_the_baseline_of_a_script(tmp_path):
     assert_same_result(tmp_path, "train.py", _SCRIPT, _compare_with_baseline)
 
 
-@pytest.mark.torch
 def test_a_script_with_loader_workers(tmp_path):
     script = with_main_guard(_TORCH_SCRIPT.format(setup=_LOADER_WORKERS))
     assert_same_result(tmp_path, "train.py", script)
 
 
-@pytest.mark.torch
 @pytest.mark.long
 def test_two_processes_under_torchrun(tmp_path):
     script = _TORCH_SCRIPT.format(setup=_TWO_PROCESSES)
     assert_same_result(tmp_path, "train.py", script, parameters={"processes": "2"})
 
 
-@pytest.mark.torch
 def test_private_training_by_patient_with_private_metrics(tmp_path):
     def spend(run):
         first = run.train(1).epsilon
@@ -182,7 +179,6 @@ def test_private_training_by_patient_with_private_metrics(tmp_path):
     assert_same_result(tmp_path, "compared:task", _PRIVATE_TASK, spend, privacy=plan)
 
 
-@pytest.mark.torch
 @pytest.mark.long
 def test_the_count_of_opacus_survives_the_loss_of_all_that_the_child_can_write(tmp_path):
     script = _TORCH_SCRIPT.format(setup=_OPACUS)

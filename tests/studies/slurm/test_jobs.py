@@ -82,7 +82,6 @@ def withdraw(federation):
     federation.steward(HOSPITAL).decline(federation.at_hospital().id, STEWARD)
 
 
-@pytest.mark.torch
 @pytest.mark.parametrize("is_confined", [True, False])
 def test_a_script_of_two_processes_gives_the_same_model(federate, slurm, is_confined):
     spec = {"rounds": 2, "task": {"script": {"path": "train.py", "args": ["{data}"]}}}

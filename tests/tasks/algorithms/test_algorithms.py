@@ -22,7 +22,7 @@ from tests.reference.jobs import Faults, Scenario
 from tests.reference.task import process
 from tests.tasks.algorithms.skewed_task import BATCH_SIZE, RATE, records, task
 
-pytestmark = [pytest.mark.torch, pytest.mark.slow]
+pytestmark = pytest.mark.long
 
 CLIENTS = 4
 ROUNDS = 4

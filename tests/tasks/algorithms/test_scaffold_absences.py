@@ -14,8 +14,6 @@ from fedcore.tasks import TorchTask
 from tests.reference.jobs import Faults
 from tests.tasks.algorithms.test_algorithms import MASKED, SCAFFOLD, run
 
-pytestmark = pytest.mark.torch
-
 SAMPLES = np.array([10, 20, 30, 90])
 INPUTS = np.array([0.8, 1.0, 1.2, 1.0])
 TARGETS = np.array([1.0, 2.0, 6.0, -9.0])
@@ -60,7 +58,7 @@ def resets(folder):
     return [(int(row[0]), int(row[1])) for row in table.rows]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "mode", [{}, MASKED, {"quorum.workersPerRound": 2}], ids=["plain", "masked", "sampled"]
 )
@@ -73,7 +71,7 @@ def test_a_lost_client_stops_pushing_the_model(tmp_path, monkeypatch, mode):
     assert 3 in dict(resets(tmp_path)).values()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_client_that_returns_drops_its_old_control_variate(tmp_path, monkeypatch):
     monkeypatch.setenv("FAILS", "3")
     run(tmp_path, JOB | {"rounds": 6})
@@ -83,7 +81,7 @@ def test_a_client_that_returns_drops_its_old_control_variate(tmp_path, monkeypat
     assert resets(tmp_path) == [(4, 3)]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("mode", [{}, MASKED], ids=["plain", "masked"])
 def test_a_client_without_its_control_variates_stops_pushing_the_model(tmp_path, mode):
     run(tmp_path, JOB | mode | {"rounds": 3})

@@ -14,7 +14,6 @@ from fedcore.metrics import mean_average_precision
 from fedcore.tasks import TorchTask
 from fedcore.tasks.errors import TaskSetupError
 
-pytestmark = pytest.mark.torch
 SAMPLES = 12
 ALL = torch.arange(SAMPLES)
 batch_sizes = pytest.mark.parametrize("batch_size", [1, 2, 3, 4, 5, 11, 12, 100])

@@ -6,8 +6,6 @@ import pytest
 from fedcore.protocol.strategy import CONTROL_PREFIX
 from fedcore.tasks import Work
 
-pytestmark = pytest.mark.torch
-
 
 @pytest.mark.parametrize("fused", [False, True])
 def test_a_step_that_overflows_does_not_dilute_the_control_variate(fused):

@@ -13,7 +13,6 @@ from torch.nn.utils import parametrizations
 from fedcore.tasks import PrivateSteps
 from fedcore.tasks.torch.private_gradients import RecordGradients
 
-pytestmark = pytest.mark.torch
 WIDTH, RECORDS = 16, 6
 PRODUCTS, ROWS, DENSE = "OuterProducts", "SparseRows", "DenseGradients"
 

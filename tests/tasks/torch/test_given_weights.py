@@ -11,8 +11,6 @@ from fedcore.tasks import Context, TorchTask, Trained, Work, client_method
 from fedcore.tasks.client_methods import call_method
 from fedcore.tasks.context import creating_task
 
-pytestmark = pytest.mark.torch
-
 WORK = Work(epochs=1, seed=0, round=1)
 ARGUMENTS = {
     "module": lambda: torch.nn.Linear(1, 1, bias=False),

@@ -17,7 +17,6 @@ from fedcore.tasks import Evaluated, PrivateTorchTask, TorchTask
 from fedcore.tasks.errors import TaskSetupError
 from support.scored_task import predictions, tokens
 
-pytestmark = pytest.mark.torch
 LABELS, LOGITS = (torch.from_numpy(array) for array in predictions(2, scale=12.0))
 DATA = LOGITS, LABELS.float()
 AUC = roc_auc_score(LABELS, LOGITS)

@@ -7,8 +7,6 @@ from torch import nn
 from fedcore.tasks import Context, TorchTask, Work
 from fedcore.tasks.context import creating_task
 
-pytestmark = pytest.mark.torch
-
 
 class Scaled(nn.Linear):
     def __init__(self, mean):

@@ -26,7 +26,6 @@ from fedcore.tasks.context import creating_task
 from fedcore.tasks.errors import NotPrivateError
 from support.noise import RecordedNoise
 
-pytestmark = pytest.mark.torch
 INPUTS = torch.randn(21, 4, generator=torch.Generator().manual_seed(0))
 LABELS = torch.tensor([0] * 20 + [1])
 CLIP = 0.8
@@ -140,7 +139,7 @@ def step(task, *, rate=1.0, noise=0.0, mechanism=unrounded, patients=None):
     ],
     ids=["tensors", "dataset", "one by one"],
 )
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.fresh_process
 def test_a_step_is_that_of_opacus(more):
     from opacus import GradSampleModule
@@ -399,7 +398,7 @@ def test_a_patient_with_300_rows_changes_a_step_by_at_most_the_clip():
     assert np.linalg.norm(with_it - without) == pytest.approx(CLIP, abs=1e-4)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64], ids=str
 )
@@ -520,7 +519,7 @@ def test_a_kept_optimizer_state_has_only_the_noisy_gradients():
     assert step(task, mechanism=lambda total, *_: 0 * total) == pytest.approx(first / 2, abs=1e-4)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:.*fork")
 @pytest.mark.parametrize("loader_workers", [0, 1])
 def test_batches_are_drawn_as_they_are_needed_and_each_step_gets_its_own(loader_workers):

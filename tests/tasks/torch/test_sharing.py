@@ -12,7 +12,7 @@ from fedcore.tasks.errors import TaskSetupError  # noqa: E402
 from fedcore.tasks.torch import sharing  # noqa: E402
 from fedcore.tasks.torch.sharing import FrozenTensors, TensorSharing  # noqa: E402
 
-pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
+pytestmark = pytest.mark.fresh_process
 
 
 def statistics(layer):

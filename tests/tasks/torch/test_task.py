@@ -14,8 +14,6 @@ from fedcore.aggregation.tensors.weights_file import WeightsFile  # noqa: E402
 from fedcore.tasks import Batches, Context, TorchTask, Work, from_state, to_state  # noqa: E402  # noqa: E402
 from fedcore.tasks.context import creating_task  # noqa: E402
 
-pytestmark = pytest.mark.torch
-
 
 def net():
     return nn.Sequential(

@@ -436,7 +436,7 @@ def test_the_time_of_the_only_event_in_a_category_is_withheld(rules):
 # -- what the checks cost, and what they miss ------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(("fits", "seed"), [(4, 80), pytest.param(200, 0, marks=pytest.mark.long)])
 def test_ordinary_fits_with_skewed_predictors_keep_their_figures(fits, seed):
     """With seed 82, a full first step of the Poisson model would be declined."""

@@ -64,7 +64,7 @@ def draw_columns(random):
     return np.column_stack([columns, *chosen]), np.arange(rows) // random.choice([1, 1, 3])
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("block_rows", [7, 4096])
 def test_a_space_in_blocks_declines_what_an_explicit_basis_declines(block_rows, monkeypatch):
     monkeypatch.setattr("fedcore_studies.analyses.regression.blocks.BLOCK_ROWS", block_rows)
@@ -91,7 +91,7 @@ def test_a_space_in_blocks_declines_what_an_explicit_basis_declines(block_rows, 
     assert min(outcomes[kind] for kind in ("", "too steep", "dominates")) > 20
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("has_policy", [False, True])
 @pytest.mark.parametrize(
     "job",
@@ -164,7 +164,7 @@ def test_main_effects_have_the_columns_that_formulaic_gives_them(monkeypatch):
     assert list(map(expand, cases)) == without_formulaic
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_logistic_regression_loads_neither_pandas_nor_scipy():
     program = """
 import sys, numpy as np, polars as pl

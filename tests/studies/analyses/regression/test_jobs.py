@@ -108,7 +108,7 @@ def assert_equal(record, files, reference):
     np.testing.assert_allclose(estimates.std_error, reference.bse, rtol=0, atol=1e-8)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_glm_equals_statsmodels_with_the_same_bytes_under_secure_aggregation_and_after_crashes(
     run, data
 ):
@@ -137,7 +137,7 @@ def test_glm_equals_statsmodels_with_the_same_bytes_under_secure_aggregation_and
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_cox_equals_statsmodels_under_secure_aggregation(run, data):
     record, files = run("cox", MASKED)
     rows = pooled(data / "cox")

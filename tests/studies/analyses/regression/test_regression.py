@@ -87,7 +87,7 @@ def assert_equal(table, reference, alpha=0.05):
     np.testing.assert_allclose(table.iloc[:, :5], expected.loc[table.index], rtol=1e-8, atol=1e-10)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "terms",
     [
@@ -192,7 +192,7 @@ def test_cox_regression_equals_lifelines(rows):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_cox_regression_with_further_strata_and_a_site_without_events_equals_statsmodels(rows):
     rows.loc[rows.site == 0, "died"] = 0
     table = read(fit(rows, "cox", "Surv(days, died == 1) ~ x + strata(stage) + offset(years)"))
@@ -241,7 +241,7 @@ def test_a_single_curve_has_no_test(rows):
     assert "log_rank_test" not in result.tables
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("model", "formula", "message"),
     [

@@ -64,7 +64,7 @@ def recode(column, old, new):
 @pytest.mark.parametrize(
     "seed",
     [
-        pytest.param(seed, marks=[pytest.mark.slow] if index % 3 else [])
+        pytest.param(seed, marks=[pytest.mark.long] if index % 3 else [])
         for index, seed in enumerate(SAMPLE)
     ],
 )
@@ -145,7 +145,7 @@ def test_overdispersion_causes_a_warning_unless_the_errors_are_robust():
     assert not fit(model="poisson", formula="days ~ x", standardErrors="robust").warnings
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("model", "outcome"), [("linear", "level"), ("poisson", "visits"), ("cox", "Surv(days, sick)")]
 )
@@ -173,7 +173,7 @@ def test_heterogeneity_compares_the_sites_that_can_estimate_a_coefficient(model,
         )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("job", [COX, LOGISTIC, LOGISTIC | {"model": "poisson"}])
 @pytest.mark.parametrize(
     "spared", [AT_FIRST, AT_FIRST & (pl.col("ward") == "medical")], ids=["no events", "separation"]
@@ -184,7 +184,7 @@ def test_heterogeneity_leaves_out_a_site_without_estimates(job, spared):
     assert "leaves out 1 site" in warnings(run)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("job", [COX, LOGISTIC | {"model": "poisson"}])
 def test_sites_with_policies_give_the_same_diagnostics(job):
     job = job | {"standardErrors": "clustered", "heterogeneity": "true"}
@@ -364,7 +364,7 @@ def test_a_site_evaluates_only_within_its_thresholds():
         evaluate(run)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("has_policy", [False, True])
 @pytest.mark.parametrize(
     "job",

@@ -71,7 +71,7 @@ def test_a_spline_is_tested_drawn_and_predicted(tmp_path):
         model.predict(rows)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_export_has_the_spline_and_the_sites(tmp_path):
     save_file(fit_spline().model, tmp_path / "model")
     export_model(tmp_path / "model", tmp_path / "export")

@@ -50,7 +50,7 @@ def measure_errors(tables, rules=RULES, **parameters):
     return errors
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("thresholds", ["site", "pooled"])
 def test_quartiles_of_small_random_sites_are_close_or_withheld(thresholds):
     errors = []
@@ -101,7 +101,7 @@ def test_a_withheld_quartile_keeps_its_mean_and_has_its_own_note():
     assert "closely enough" in note
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_masks_change_no_quartile(tmp_path, monkeypatch):
     tables = draw_sites(np.random.default_rng(0), [38, 45, 70])
     codebook = {"variables": {name: {} for name in tables[0].columns}}

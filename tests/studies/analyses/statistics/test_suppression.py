@@ -56,7 +56,7 @@ def select(shape, variable, category, column):
     return is_in * 1
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(("thresholds", "sites"), [("site", 1), ("pooled", 2), ("pooled", 4)])
 def test_no_withheld_count_follows_from_the_tables(thresholds, sites):
     """With the sites' own thresholds, a single site is the worst case: others only blur it."""

@@ -10,7 +10,7 @@ import pytest
 import fedcore
 import fedcore_studies
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]
+pytestmark = [pytest.mark.long, pytest.mark.long]
 
 STUDY = """
 title: Smoking and relapse

@@ -64,7 +64,7 @@ def report(folder, *runs):
     return " ".join(html.unescape(re.sub("<[^>]*>", " ", page.replace("<wbr>", ""))).split())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_it_has_the_results_of_a_finished_job_and_only_lists_an_unfinished_one(run, tmp_path):
     events = shutil.copytree(run, tmp_path / "unfinished") / "events.jsonl"
     events.write_text("".join(events.read_text().splitlines(keepends=True)[:-1]))
@@ -135,7 +135,7 @@ def test_a_wrong_argument_is_explained(run, more, problem):
     assert (result.exit_code, problem in result.output) == (2, True)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_cox_model_and_its_validation(tmp_path):
     for line in (
         "init cox --template cox",

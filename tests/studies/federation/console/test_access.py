@@ -54,7 +54,7 @@ def test_a_form_from_another_origin_is_refused_even_with_the_secret(site, origin
     assert not site.decisions.declined
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("host", "statuses"),
     [
@@ -143,7 +143,7 @@ def with_markup(model, refused):
     return model
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("state", ["waiting", "approved", "paused", "declined", "refused", "ended"])
 def test_markup_in_every_field_of_an_offer_and_in_file_names_is_shown_as_text(site, state):
     name, refused, findings = '"><xss>.csv', set(), (Finding(problem=MARKUP, remedy=MARKUP),)

@@ -19,7 +19,7 @@ from tests.studies.federation.console.test_mapping import CODEBOOK, EXPORT, MAPP
 from tests.studies.federation.console.test_study import ask
 from tests.studies.federation.console.test_study_request import request_study
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.integration
 
 
 @pytest.fixture

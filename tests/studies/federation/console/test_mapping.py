@@ -106,7 +106,7 @@ def test_a_mapping_reads_only_offered_columns(released):
     assert "“p1” means" not in site.get(MAPPING).text
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_code_gets_the_cohort_without_its_account(released):
     site = released
     files = {"task.py": TASK.encode(), "schema.json": b'["age"]'}

@@ -156,7 +156,7 @@ def test_the_page_lists_what_was_used_sent_and_refused(site, study):
     assert study in site.get().html
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_page_shows_the_epsilon_that_jobs_were_granted(site):
     plan = PrivacyPlan(epsilon=2, delta=1e-6, clip=1, rounds=5, epochs=1)
     site.ask_with_code(terms=terms(privacy={"epsilon": 3}), privacy=plan, settings={})

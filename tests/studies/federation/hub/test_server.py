@@ -128,7 +128,7 @@ def test_a_site_can_neither_submit_nor_stop_a_job(hub):
     assert (hub.poll("a"), hub.job.read_request()) == ((offer,), request)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_keys_change_while_the_hub_runs(hub, federation, fedcore):
     (before,) = hub.poll("b")
     Path("new").mkdir()

@@ -87,7 +87,7 @@ def browse(federation, path):
     return build_opener(ProxyHandler({})).open(federation.hub.read_server().page + path)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_job_waits_for_all_sites_and_ends_with_a_report(federation, fedcore, submit):
     """study-hub-writes-no-report, study-validation-site-is-skipped,
     study-invited-sites-reveal-nothing, study-sites-with-different-schemas, and
@@ -129,7 +129,7 @@ def test_a_job_waits_for_all_sites_and_ends_with_a_report(federation, fedcore, s
     assert f"Stopped {second.id}" in fedcore("stop", "network")
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_session_asks_each_site_once_and_everyone_gets_the_results(federation, fedcore, capsys):
     """study-site-gets-no-regression-table, with secure aggregation."""
     file = Path("session/study.yaml")

@@ -46,7 +46,7 @@ def test_the_sites_get_a_snapshot_with_its_data_files(federation, fedcore):
     assert "has not started" in fedcore("report", code=2)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("spec", "files", "words", "message"),
     [

@@ -82,7 +82,7 @@ def test_a_hub_gets_no_more_turns_by_inventing_namespaces():
     assert inspection_key(regression()) in inspector.results
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_process_gives_the_same_outcomes_and_is_replaced_if_it_dies():
     with closing(InspectionProcess()) as process:
         assert process.inspect(regression()) == inspect_offer(regression())
@@ -91,7 +91,7 @@ def test_the_process_gives_the_same_outcomes_and_is_replaced_if_it_dies():
         assert process.inspect(regression("ill ~")) == inspect_offer(regression("ill ~"))
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_an_inspection_ends_at_its_limit():
     with closing(InspectionProcess(cpu_seconds=1e-6)) as process:
         obstacle = process.inspect(regression()).obstacle

@@ -32,7 +32,7 @@ def has_ended(process):
         return True
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.linux
 def test_a_built_in_trial_is_a_fork_that_dies_with_the_agent(tmp_path):
     command = [sys.executable, "-c", AGENT]

@@ -108,7 +108,7 @@ def live_through_a_job(site, tamper):
         assert SECRET not in site.steward.site().model_dump_json()
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("name", JOB_FILES)
 @pytest.mark.parametrize("kind", ["link", "pipe"])
 def test_a_file_in_the_folder_of_a_job_is_replaced(site, outside, name, kind):
@@ -116,7 +116,7 @@ def test_a_file_in_the_folder_of_a_job_is_replaced(site, outside, name, kind):
     live_through_a_job(site, lambda folder: plant(folder / name, target))
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("name", JOB_FOLDERS)
 def test_a_folder_of_a_job_is_replaced(site, outside, name):
     live_through_a_job(site, lambda folder: plant(folder / name, outside))
@@ -144,7 +144,9 @@ def test_the_lock_is_replaced(site, outside):
     assert not (outside / "new").exists()
 
 
-@pytest.mark.parametrize("name", [pytest.param("worker-0.log", marks=pytest.mark.slow), "archive"])
+@pytest.mark.parametrize(
+    "name", [pytest.param("worker-0.log", marks=pytest.mark.integration), "archive"]
+)
 def test_no_worker_starts_with_a_link_in_place_of_its_log_or_its_code(site, outside, name):
     """security-confined-code-writes-through-its-log."""
     record = site.offer(with_archive(site, pack_files({"task.py": b""})))
@@ -155,7 +157,7 @@ def test_no_worker_starts_with_a_link_in_place_of_its_log_or_its_code(site, outs
         processes.start(record, "worker-0", ["--version"], folder, folder)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_link_in_place_of_the_exit_report_is_not_read(site, outside):
     record = site.offer(regression())
     folder = GuardedPath(site.state_dir) / record.id

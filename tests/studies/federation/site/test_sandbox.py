@@ -51,7 +51,7 @@ def test_without_bubblewrap_only_built_in_analyses_run(site, tmp_path, monkeypat
     assert site.started == ["worker-0"]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.usefixtures("denied_namespaces")
 def test_denied_namespaces_are_found_by_the_site_or_inside_its_launcher(site):
     site.set_policy(**site.rules, sandbox={})
@@ -65,7 +65,7 @@ def test_denied_namespaces_are_found_by_the_site_or_inside_its_launcher(site):
     assert not site.started
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_people_can_decide_while_the_launcher_does_not_work(site):
     site.set_policy(**site.rules, launcher={"command": "absent --gpus=1", "folder": site.folder})
     assert "absent: No such file or directory; launcher.command" in offer_code(site).why
@@ -91,7 +91,7 @@ def test_a_review_does_not_outlast_the_sandbox(site, monkeypatch):
     assert "review" not in review(site).needs
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_new_settings_redo_a_failed_trial_and_restart_the_workers(site):
     program("bwrap")
     site.set_policy(**site.rules, sandbox={"diskGigabytes": 1e-9})
@@ -128,7 +128,7 @@ def test_code_that_only_fetches_its_model_gets_a_copy_too(site):
     assert policy.datasets["stays"].path == folder / "data/stays.csv"
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_confined_code_loads_the_cohort_without_mapping_it_again(site):
     program("bwrap")
     site.set_policy(**site.rules, sandbox={})
@@ -148,7 +148,7 @@ def test_confined_code_loads_the_cohort_without_mapping_it_again(site):
     assert trial.state == "passed", trial.errors
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_a_study_names_the_cached_models_that_its_code_sees(site, tmp_path, monkeypatch):
     program("bwrap")
     monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "cache"))
@@ -168,7 +168,7 @@ def test_a_study_names_the_cached_models_that_its_code_sees(site, tmp_path, monk
     assert "public/absent" in warning.problem
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_linked_images_stop_the_trial_until_the_steward_allows_their_folder(site, tmp_path):
     program("bwrap")
     images, archive = tmp_path / "images", tmp_path / "archive"
@@ -197,7 +197,7 @@ def test_linked_images_stop_the_trial_until_the_steward_allows_their_folder(site
     assert job.id in site.signals
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("owner", ["stays", "mri"])
 def test_code_with_a_frozen_table_sees_no_link_target(site, tmp_path, owner):
     program("bwrap")

@@ -60,8 +60,8 @@ def test_offers_that_nobody_has_approved_take_limited_space(site, monkeypatch, c
     "kind",
     [
         "built-in",
-        pytest.param("launcher", marks=pytest.mark.slow),
-        pytest.param("shipped", marks=pytest.mark.slow),
+        pytest.param("launcher", marks=pytest.mark.integration),
+        pytest.param("shipped", marks=pytest.mark.integration),
     ],
 )
 def test_workers_get_the_table_as_it_was_approved_and_no_copy_remains(site, tmp_path, kind):
@@ -91,7 +91,7 @@ def test_workers_get_the_table_as_it_was_approved_and_no_copy_remains(site, tmp_
     assert list(tmp_path.rglob("*.csv")) == [tmp_path / "stays.csv"]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_the_notify_command_gets_the_question(site, tmp_path):
     mail = tmp_path / "mail"
     mail.touch()

@@ -178,7 +178,7 @@ def federate(tmp_path):
         yield lambda job: stack.enter_context(closing(SlurmFederation(tmp_path / "a", None, *job)))
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.linux
 def test_a_crashed_site_keeps_no_row_and_does_not_train_without_its_state(federate):
     federation = federate(withdrawal.SCRIPT_JOB)
@@ -191,7 +191,7 @@ def test_a_crashed_site_keeps_no_row_and_does_not_train_without_its_state(federa
     assert withdrawal.list_answered_rounds(federation) == [1]
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.linux
 def test_a_running_site_keeps_no_row_and_does_not_answer_a_round_again(federate):
     federation = federate(withdrawal.PRIVATE_JOB)

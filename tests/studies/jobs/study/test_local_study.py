@@ -47,7 +47,7 @@ def rows(tmp_path, monkeypatch):
     return table[table.age >= 35]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_fit_is_that_of_statsmodels_and_is_stored_until_a_mapping_changes(rows, tmp_path):
     from statsmodels.formula.api import logit
 
@@ -122,7 +122,7 @@ def test_a_job_gets_the_codebook_of_its_study_or_else_a_draft(rows, tmp_path):
         codebook_of_a_job(tmp_path, "age ~ C(sex)")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_cross_validation_is_pooled_and_reported(rows):
     study = fedcore_studies.Study(data="tables")
     pooled = study.cross_validate(study.glm("days ~ age"))

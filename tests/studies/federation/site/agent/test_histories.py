@@ -55,11 +55,11 @@ HOLES = {
     [
         range(4),
         *(
-            pytest.param(range(first, first + 14), marks=pytest.mark.slow)
+            pytest.param(range(first, first + 14), marks=pytest.mark.integration)
             for first in range(4, 60, 14)
         ),
         *(
-            pytest.param(range(first, 10_000, 10), marks=pytest.mark.seeds)
+            pytest.param(range(first, 10_000, 10), marks=pytest.mark.long)
             for first in range(60, 70)
         ),
     ],
@@ -95,7 +95,7 @@ def open_hole(monkeypatch, function, old, new):
     monkeypatch.setattr(function, "__code__", names[function.__name__].__code__)
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 @pytest.mark.parametrize("name", HOLES)
 def test_a_hole_is_found(monkeypatch, name):
     *hole, seed = HOLES[name]

@@ -26,7 +26,7 @@ def cases(kinds, *, quick, slow, total):
     def marks(seed):
         if seed < quick:
             return []
-        return [pytest.mark.long] if seed < slow else [pytest.mark.seeds]
+        return [pytest.mark.long] if seed < slow else [pytest.mark.long]
 
     return [pytest.param(kind, seed, marks=marks(seed)) for seed in range(total) for kind in kinds]
 
@@ -77,7 +77,6 @@ def test_a_task(kind, seed, tmp_path):
     check(PowerCutHistory(kind, seed, tmp_path))
 
 
-@pytest.mark.torch
 @pytest.mark.fresh_process
 @pytest.mark.parametrize(("kind", "seed"), cases(SCRIPTS, quick=0, slow=10, total=20))
 def test_a_script(kind, seed, tmp_path):

@@ -14,11 +14,11 @@ import pytest
 
 from fedcore.coordinator.storage.spool import IncomingUpload, Spool
 from fedcore.engine.state import Stage
-from support.tiers import slow_except
-from support.volatile_disk import VolatileDisk
+from support.markers import long_except
 from tests.reference import harness, task
 from tests.reference.compare import assert_same_tensors, check
 from tests.reference.jobs import Faults, Scenario, expand
+from tests.reference.power_cuts.disk import VolatileDisk
 
 _MASKED = {"security.secureAggregation.mode": "required", "transport.exactBytes": 400}
 _COMPRESSED = {"transport.compression": True}
@@ -30,13 +30,6 @@ KINDS = {
     "masked and compressed": _MASKED | _COMPRESSED,
 }
 _ROUND_STAGES = {Stage.OPEN, Stage.SUMMING, Stage.CLOSING}
-
-
-def find_open_file(descriptor, folder):
-    """Return the path of a file or directory, or None if it is not in this folder."""
-    status = os.fstat(descriptor)
-    paths = [folder, *folder.rglob("*")]
-    return next((path for path in paths if os.path.samestat(path.stat(), status)), None)
 
 
 class Outages:
@@ -94,7 +87,7 @@ class Outages:
 
     def _sync(self, descriptor):
         is_worker = task.process.get() is not None
-        path = None if is_worker else find_open_file(descriptor, self._disk.folder)
+        path = None if is_worker else self._disk.find(descriptor)
         if path is not None:
             self._pass_moment()
             self._disk.sync(path)
@@ -163,13 +156,13 @@ def check_random_outages(kind, seed):
         assert_same_tensors(record.model, undisturbed.model, "the final model")
 
 
-@pytest.mark.parametrize("seed", slow_except(range(4), [1]))
-@pytest.mark.parametrize("kind", slow_except(KINDS, ["compressed", "masked"]))
+@pytest.mark.parametrize("seed", long_except(range(4), [1]))
+@pytest.mark.parametrize("kind", long_except(KINDS, ["compressed", "masked"]))
 def test_random_outages_give_the_bytes_of_the_undisturbed_job(kind, seed):
     check_random_outages(kind, seed)
 
 
-@pytest.mark.seeds
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4, 60))
 def test_many_random_outages_give_the_bytes_of_the_undisturbed_job(seed):
     for kind in KINDS:

@@ -27,6 +27,12 @@ class VolatileDisk:
         self._descriptors.clear()
         self._synced_content.clear()
 
+    def find(self, descriptor):
+        """Return the path of an open file or directory, or None if it is not on this disk."""
+        status = os.fstat(descriptor)
+        paths = [self.folder, *self.folder.rglob("*")] if self.folder.exists() else []
+        return next((path for path in paths if os.path.samestat(path.stat(), status)), None)
+
     def sync(self, path: Path):
         """Make the content of a file durable, or the names in a directory."""
         if not path.is_dir():

@@ -1,0 +1,43 @@
+"""List the slices: ``python -m tests.slices``. It needs no packages."""
+
+import argparse
+import json
+import subprocess
+import sys
+
+from tests.slices.cut import ROOT, cut_slices
+
+
+def main():
+    slices = dict(enumerate(cut_slices(), 1))
+    parser = argparse.ArgumentParser(prog="python -m tests.slices", description=__doc__)
+    parser.add_argument("--numbers", action="store_true", help="print only these, as JSON")
+    parser.add_argument("--make", metavar="SLICE", help="print the arguments for make")
+    arguments = parser.parse_args()
+
+    if arguments.numbers:
+        print(json.dumps(list(slices)))
+    elif arguments.make is None:
+        for number, one in slices.items():
+            print(describe(number, one))
+    else:
+        number = arguments.make or str(count_commits() % len(slices) + 1)
+        if not number.isdecimal() or int(number) not in slices:
+            sys.exit(f"error: SLICE is a number from 1 to {len(slices)}; {parser.prog} lists them")
+        chosen = slices[int(number)]
+        print(describe(number, chosen), file=sys.stderr)
+        print(f"long-{chosen.environment} PART={chosen.part} FILES={','.join(chosen.files)}")
+
+
+def describe(number, one):
+    part = "" if one.part == "1/1" else f", part {one.part}"
+    title = f"slice {number} ({one.environment}, {one.seconds / 60:.0f} minutes{part})"
+    return f"{title}: {' '.join(one.files)}"
+
+
+def count_commits():
+    return int(subprocess.check_output(["git", "rev-list", "--count", "HEAD"], cwd=ROOT))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,55 @@
+"""Select the tests of a slice among those of its files, and record their durations."""
+
+import json
+from collections import Counter
+from functools import cache
+
+import pytest
+
+from tests.slices.cut import DURATIONS, environment_of, may_have_tests
+
+
+def pytest_addoption(parser):
+    parser.addoption("--environment", help="run only the long tests of this environment")
+    parser.addoption("--part", default="1/1", help="with 2/3, run every third of those")
+    parser.addoption("--record", action="store_true", help="store how long their files take")
+
+
+@cache
+def _is_in_slices(path, environment):
+    return may_have_tests(path.read_text("utf-8"), environment)
+
+
+def pytest_collection_modifyitems(config, items):
+    selected = []
+    for item in items:
+        environment = environment_of({marker.name for marker in item.iter_markers()})
+        if environment and not _is_in_slices(item.path, environment):
+            raise pytest.UsageError(f"no slice would run {item.nodeid}; mark it in its own file")
+        if environment == config.getoption("environment"):
+            selected.append(item)
+
+    if config.getoption("environment"):
+        number, count = _read_part(config)
+        items[:] = selected[number - 1 :: count]
+
+
+def pytest_terminal_summary(terminalreporter, exitstatus, config):
+    if not config.getoption("record") or exitstatus != pytest.ExitCode.OK:
+        return
+    seconds = Counter()
+    for reports in terminalreporter.stats.values():
+        for report in reports:
+            if isinstance(report, pytest.TestReport):
+                seconds[report.fspath] += report.duration
+
+    _, parts = _read_part(config)
+    processes = config.getoption("numprocesses", None) or 1
+    recorded = json.loads(DURATIONS.read_text("utf-8"))
+    files = recorded.setdefault(config.getoption("environment"), {})
+    files |= {file: round(seconds[file] * parts / processes) for file in config.args}
+    DURATIONS.write_text(json.dumps(recorded, indent=1, sort_keys=True) + "\n", "utf-8")
+
+
+def _read_part(config):
+    return map(int, config.getoption("part").split("/"))
