@@ -256,10 +256,7 @@ def test_a_script_and_a_task_from_a_module(execute, tmp_path):
     [
         ("np.arange(3)", "np.arange(1, 4)"),
         ("{'a': {0, 8}}", "{'a': {0, 9}}"),
-        pytest.param(
-            "[__import__('torch').ones(2)]",
-            "[__import__('torch').zeros(2)]",
-            marks=),
+        ("[__import__('torch').ones(2)]", "[__import__('torch').zeros(2)]"),
     ],
 )
 def test_the_module_changes_only_if_a_value_does(execute, made, other):
