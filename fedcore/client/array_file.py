@@ -27,7 +27,7 @@ _CHECKSUM_BYTES = 8
 
 
 def write_arrays(path: Path, arrays: Weights) -> None:
-    """Replace a file atomically. The arrays may have any shape, and any dtype that is averaged."""
+    """Replace a file atomically. The arrays must have dtypes that can be averaged."""
     checksum = np.zeros(_CHECKSUM_BYTES, np.uint8)
     tensors = {name: np.asarray(array) for name, array in arrays.items()}
     tensors[_CHECKSUM] = checksum
@@ -46,7 +46,7 @@ def write_arrays(path: Path, arrays: Weights) -> None:
 
 
 def read_arrays(path: Path) -> Weights | None:
-    """Return the arrays of a file with the shapes and dtypes that were written; None if damaged.
+    """Return the arrays of a file, or None if it is damaged.
 
     Only bfloat16 becomes float32. The arrays are read-only, and may be mapped from the file.
     `read_array` copies one.
@@ -61,7 +61,7 @@ def read_arrays(path: Path) -> Weights | None:
 
 
 def read_array(array: Array) -> Array:
-    """Return a writable copy of an array of such a file, with the same shape and dtype."""
+    """Return a writable copy of an array of such a file."""
     copy = np.empty_like(array, order="C")
     copy_into(_bytes_of(copy), _bytes_of(array))
     return copy

@@ -60,7 +60,7 @@ class StateStore:
     def write(self, round_number: int, arrays: Weights) -> None:
         """Store the state after training as a pending snapshot.
 
-        The arrays may have any shape, and any dtype that can be averaged.
+        The arrays must have dtypes that can be averaged.
         """
         text = json.dumps([self.run_id, self._client, round_number])
         origin = np.frombuffer(text.encode(), np.uint8)
@@ -148,7 +148,7 @@ class StateStore:
             )
 
     def read(self, round_number: int, *, pending: bool = False) -> Weights:
-        """Return the arrays of a snapshot, with the shapes and dtypes that were written.
+        """Return the arrays of a snapshot.
 
         Only bfloat16 becomes float32. The arrays are read-only, and may be mapped from the file.
         `read_array` copies one.

@@ -70,7 +70,7 @@ class DetectionBins(NamedTuple):
         return COMMON_ENTRIES + _ROWS * self.per_row + 1
 
     def find(self, logits: NDArray[np.float64]) -> NDArray[np.int64]:
-        """Return the bins of float64 logits of any shape, as int64 of the same shape."""
+        """Return the bins of float64 logits, as int64 of the same shape."""
         positions = self.per_row * np.interp(logits, _LOGIT_RANGES, _SHARES_OF_BINS)
         return np.asarray(np.minimum(positions, self.per_row - 1), dtype=np.int64)
 

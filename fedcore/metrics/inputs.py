@@ -30,7 +30,7 @@ class LabelDecisions(NamedTuple):
 
 
 def to_array(values: Any) -> NDArray[Any]:
-    """Convert a list, array or tensor of any shape to an array of floats, integers or bools."""
+    """Convert a list, array or tensor to an array of floats, integers or bools."""
     # A PyTorch tensor may be on a GPU, or have a dtype that numpy lacks, such as bfloat16.
     if hasattr(values, "detach"):
         tensor = values.detach().cpu()
@@ -46,7 +46,7 @@ def to_array(values: Any) -> NDArray[Any]:
 
 
 def shape_mismatch(truth: NDArray[Any], predicted: NDArray[Any]) -> MetricInputError:
-    """Return the error for two arrays, of any dtype, whose shapes do not fit together."""
+    """Return the error for two arrays whose shapes do not fit together."""
     return MetricInputError(
         f"predictions of shape {predicted.shape} do not match targets of shape {truth.shape}"
     )
@@ -121,7 +121,7 @@ def _has_one_hot_axis(truth: NDArray[Any], predicted: NDArray[Any]) -> bool:
 
 
 def _is_one_hot(values: NDArray[Any], axis: int) -> bool:
-    """Return whether values of any dtype are one 1 among zeros, everywhere along an axis."""
+    """Return whether the values are one 1 among zeros, everywhere along an axis."""
     if values.shape[axis] < 2 or np.count_nonzero(values) * values.shape[axis] != values.size:
         return False
     return bool(((values == 1).sum(axis) == 1).all())
@@ -135,13 +135,13 @@ def _drop_single_channel(array: NDArray[Any]) -> NDArray[Any]:
 
 
 def check_labels(labels: NDArray[np.int64], classes: int, advice: str = "") -> None:
-    """Raise `MetricInputError` unless int64 labels of any shape are from 0 to ``classes - 1``."""
+    """Raise `MetricInputError` unless int64 labels are from 0 to ``classes - 1``."""
     if labels.size and not 0 <= labels.min() <= labels.max() < classes:
         raise MetricInputError(f"class labels must be from 0 to {classes - 1}{advice}")
 
 
 def check_scores(scores: NDArray[Any], *, from_logits: bool | None) -> None:
-    """Raise `MetricInputError` unless float scores of any shape are what ``from_logits`` says."""
+    """Raise `MetricInputError` unless float scores are what ``from_logits`` says."""
     if from_logits is None:
         raise MetricInputError(
             "pass from_logits=True if the scores are logits, or from_logits=False if they are "
@@ -223,5 +223,5 @@ def logsumexp(scores: NDArray[np.float64]) -> NDArray[np.float64]:
 
 
 def sigmoid(logits: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return the probabilities of float64 logits of any shape, without overflow."""
+    """Return the probabilities of float64 logits, without overflow."""
     return np.exp(-np.logaddexp(0, -logits))

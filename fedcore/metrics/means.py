@@ -111,8 +111,8 @@ def total(value: float) -> Statistic:
 def average(kind: str, values: ArrayLike, targets: NDArray[Any] | None = None) -> Statistic:
     """Return a statistic of this kind with the entries of a mean.
 
-    ``values`` are float or bool, of any shape. ``targets`` have that shape and any dtype, and serve
-    only to pair samples in a bootstrap.
+    ``values`` are float or bool. ``targets`` have the same shape, and serve only to pair samples in
+    a bootstrap.
     """
     array = to_array(values).ravel()
     sums = [array.sum(dtype=np.float64), array.size]

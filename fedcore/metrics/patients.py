@@ -37,7 +37,7 @@ _OTHER_ROW = PatientSums(negatives=0, others=1, entries={})
 def with_patients(
     statistic: Statistic, patients: Iterable[Hashable] | None, rows: ArrayLike
 ) -> Statistic:
-    """Return the statistic, told the patient of each of these rows, of any shape and dtype."""
+    """Return the statistic, told the patient of each of these rows."""
     if patients is None:
         return statistic
     row_count = len(np.atleast_1d(to_array(rows)))

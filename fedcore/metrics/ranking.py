@@ -167,7 +167,7 @@ def score_bins(classes: int) -> int:
 
 
 def find_score_bins(logits: NDArray[np.float64], classes: int) -> NDArray[np.int64]:
-    """Return the bins of float64 logits of any shape, as int64 of the same shape."""
+    """Return the bins of float64 logits, as int64 of the same shape."""
     size = score_bins(classes)
     middle = size / 2
     tail = _TAIL_BINS // classes

@@ -147,7 +147,7 @@ def _count_labels(
     *,
     from_logits: bool | None,
 ) -> _Areas:
-    """Count the pixels of these labels in one case, whose arrays have any shape and dtype."""
+    """Count the pixels of these labels in one case."""
     true_map, scores = flatten(truth[np.newaxis], prediction[np.newaxis])
     labels = list(named_labels(names))
     # Such a label would count as background, and its site would seem to have no positives.
@@ -183,7 +183,7 @@ def _count_channels(
     *,
     from_logits: bool | None,
 ) -> _Areas:
-    """Count the pixels of the named channels in one case, whose arrays have any dtype."""
+    """Count the pixels of the named channels in one case."""
     if truth.shape != prediction.shape:
         raise shape_mismatch(truth, prediction)
     if truth.ndim < 2 or len(truth) != len(channels):
@@ -214,7 +214,7 @@ def _count_channels(
 
 
 def _are_decisions(values: NDArray[Any], *, from_logits: bool | None) -> bool:
-    """Return whether predictions of any shape and dtype are labels rather than scores."""
+    """Return whether predictions are labels rather than scores."""
     if values.dtype.kind != "f":
         return True
     # MONAI keeps labels as floats.
@@ -222,7 +222,7 @@ def _are_decisions(values: NDArray[Any], *, from_logits: bool | None) -> bool:
 
 
 def _threshold(scores: NDArray[Any], *, from_logits: bool | None) -> NDArray[np.bool_]:
-    """Return where float scores of any shape stand for a probability above one half."""
+    """Return where float scores stand for a probability above one half."""
     check_scores(scores, from_logits=from_logits)
     return scores > (0 if from_logits else 0.5)
 

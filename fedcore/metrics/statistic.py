@@ -381,7 +381,7 @@ def to_fixed_point(number: float | Fraction) -> int:
 
 
 def from_occurrences(kind: str, classes: int, indexes: NDArray[np.int64]) -> Statistic:
-    """Return a statistic that counts how often each index occurs in an int64 array of any shape."""
+    """Return a statistic that counts how often each index occurs in an int64 array."""
     if not KINDS[kind].supports(classes):
         raise MetricInputError(
             f"{kind} supports 2 to {KINDS[kind].max_classes} classes, not {classes}"

@@ -102,7 +102,7 @@ def add_noise(
 
     Parameters
     ----------
-    total : float64 ndarray of any shape
+    total : float64 ndarray
         A sum of at most a million terms, each clipped to the L2 norm ``clip``. Clip and add in
         float64.
     clip : float
@@ -152,7 +152,7 @@ class GaussianMechanism:
     def __call__(
         self, total: NDArray[Any], clip: float, noise_multiplier: float
     ) -> NDArray[np.float64]:
-        """Do what `add_noise` does to a float64 sum of any shape."""
+        """Do what `add_noise` does to a float64 sum."""
         noise = self._prepared.pop((total.size, clip, noise_multiplier), None)
         if noise is None:
             return add_noise(total, clip, noise_multiplier, source=self._source)

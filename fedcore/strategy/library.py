@@ -77,7 +77,7 @@ class Chain(Strategy):
         self.needs_each_reply = any(stage.needs_each_reply for stage in self._stages)  # type: ignore[misc]  # it depends on the stages
 
     def start(self, weights: Weights) -> Any:
-        """Start the first stage from arrays of any shape and dtype."""
+        """Start the first stage from these arrays."""
         stage_state = self._call("update", self._stages[0].start, weights)
         return self._next_state(position=0, round_number=1, stage_state=stage_state)
 

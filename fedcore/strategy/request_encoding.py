@@ -53,7 +53,7 @@ class NextVersion:
     file: WeightsFile
     notes: RoundNotes
     weights: Weights
-    """The strategy's own arrays, of any shape and dtype, from which the file was made."""
+    """The strategy's own arrays, from which the file was made."""
 
 
 def encode_request(

@@ -58,7 +58,7 @@ class Scaffold(Strategy):
         self._learning_rate = parse_parameters(_ScaffoldSettings, context.parameters).learning_rate
 
     def start(self, weights: Weights) -> Any:
-        """Start from arrays of any shape and dtype, with control variates of zero."""
+        """Start from these arrays, with control variates of zero."""
         # For each trained tensor, the weighted sum of all clients' control variates.
         control_sums = {
             name: np.zeros(array.shape)

@@ -58,8 +58,7 @@ def encode_state(
 ) -> WeightsFile:
     """Return the file of a state.
 
-    Arrays of any shape and dtype that are in ``model``, which is stored anyway, are only referred
-    to.
+    Arrays that are in ``model``, which is stored anyway, are only referred to.
 
     If the state differs from ``snapshot``, that is stored too, for `decode_original_state`.
 
@@ -88,8 +87,7 @@ def encode_state(
 def decode_state(file: WeightsFile, model: Weights) -> Any:
     """Return the state in a file.
 
-    Its arrays have the shapes and dtypes that were stored, and share memory with the file and
-    ``model``.
+    Its arrays share memory with the file and ``model``.
     """
     arrays = file.tensors()
     return _decode(arrays, model, json.loads(arrays[_TREE].tobytes()))
@@ -97,8 +95,6 @@ def decode_state(file: WeightsFile, model: Weights) -> Any:
 
 def decode_original_state(file: WeightsFile, model: Weights) -> Any:
     """Return the state as it was before ``request``.
-
-    Its arrays have the stored shapes and dtypes, as with `decode_state`.
 
     Raises
     ------

@@ -63,7 +63,7 @@ class Request:
         The method of the task to call as ``method(weights, work)``: ``train``, or one marked with
         `fedcore.tasks.client_method`.
     weights : dict of str to ndarray
-        Arrays of any shape by name. They are the global model of this round.
+        Arrays by name. They are the global model of this round.
     extra : dict of str to ndarray
         Arrays that are no part of the model, such as control variates. The method gets them as
         ``work.extra``.
@@ -164,8 +164,7 @@ class Done:
     Attributes
     ----------
     weights : dict of str to ndarray
-        Arrays of any shape by name: the final model, or what the next strategy of a chain starts
-        from.
+        Arrays by name: the final model, or what the next strategy of a chain starts from.
     message : str
         Shown with the job's result, such as ``converged after 6 iterations``.
     evaluate : bool, default True
@@ -217,8 +216,8 @@ class Strategy:
         Parameters
         ----------
         weights : dict of str to ndarray
-            Arrays of any shape and dtype: those of ``task.initialWeights``, or else of the task's
-            ``initial_weights``, or else none. In a chain, the result of the previous strategy.
+            The arrays of ``task.initialWeights``, or else of the task's ``initial_weights``, or
+            else none. In a chain, the result of the previous strategy.
 
         Returns
         -------

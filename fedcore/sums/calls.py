@@ -174,6 +174,6 @@ def _convert_like(name: str, value: Any, total: Array) -> Any:
 
 
 def _check_range(name: str, total: Array, largest: float) -> None:
-    """Raise `TaskRefusedError` if a total of any shape would overflow its dtype."""
+    """Raise `TaskRefusedError` if a total would overflow its dtype."""
     if (np.abs(total) > largest).any():
         raise TaskRefusedError(f"the total of {name!r} is too large for its dtype; pass float64")

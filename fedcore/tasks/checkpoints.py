@@ -65,8 +65,7 @@ class Checkpoints:
         Returns
         -------
         dict of str to ndarray
-            Writable arrays with the shapes and dtypes that were offered. Empty if the loop has to
-            begin at its start.
+            Writable arrays. Empty if the loop has to begin at its start.
         """
         self._loop_number += 1
         prefix = f"{self._loop_number}/"
@@ -83,9 +82,9 @@ class Checkpoints:
         ----------
         get_state : callable () -> dict of str to ndarray
             Returns all that the loop needs to go on: the model, the optimizer's state, its position
-            and its random number generators. The arrays may have any shape, and a float, integer or
-            bool dtype. It is called only when a checkpoint is due: after
-            ``task.checkpointSeconds``, and when the worker is told to stop.
+            and its random number generators. The arrays must have a float, integer or bool dtype.
+            It is called only when a checkpoint is due: after ``task.checkpointSeconds``, and when
+            the worker is told to stop.
 
         Returns
         -------
@@ -102,7 +101,7 @@ class Checkpoints:
 
 
 def _as_arrays(state: dict[str, Any]) -> _Arrays:
-    """Return the values as arrays of any shape, or nothing if one has no numeric dtype."""
+    """Return the values as arrays, or nothing if one has no numeric dtype."""
     arrays = {}
     for name, value in state.items():
         arrays[name] = np.asarray(value)

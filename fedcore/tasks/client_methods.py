@@ -70,7 +70,7 @@ def prefer_in_place(method: _Method) -> _Method:
 
 
 def find_methods(task: object) -> Mapping[str, Callable[[Weights, Work], Any]]:
-    """Return the methods that a strategy may call with arrays of any shape and dtype."""
+    """Return the methods that a strategy may call."""
     # The stand-in for a task in another process lists them itself.
     if hasattr(task, "fedcore_methods"):
         return dict(task.fedcore_methods)
@@ -85,7 +85,7 @@ def find_methods(task: object) -> Mapping[str, Callable[[Weights, Work], Any]]:
 def call_method(
     task: object, name: str, weights: Weights, work: Work, samples: int | None
 ) -> Trained:
-    """Call ``train`` or a marked method with arrays of any shape and dtype.
+    """Call ``train`` or a marked method.
 
     The arrays may be overwritten. If the method returns a plain dict, it is wrapped in a `Trained`
     with the weight ``samples``.

@@ -76,11 +76,11 @@ class Context:
         Whether the job has ``spec.privacy`` for records or patients; also on a worker that only
         evaluates, although it adds no noise.
     state : dict of str to ndarray
-        Arrays of any shape by name that this client carries from round to round, such as personal
-        layers or control variates. Changes made in ``train`` are kept, also across restarts, only
-        if that update counts; other changes are discarded. The dict is refilled before each call,
-        so read it there instead of keeping its arrays. What the entrypoint puts into it is the
-        state before the first round.
+        Arrays by name that this client carries from round to round, such as personal layers or
+        control variates. Changes made in ``train`` are kept, also across restarts, only if that
+        update counts; other changes are discarded. The dict is refilled before each call, so read
+        it there instead of keeping its arrays. What the entrypoint puts into it is the state before
+        the first round.
     job_dir : Path or None
         Folder of the job file, if it is on this machine, as with ``fedcore run``.
     terms : WorkTerms

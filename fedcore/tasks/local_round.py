@@ -50,7 +50,7 @@ class GradientRule:
         """Go on from a result of `save`."""
 
     def finish(self) -> Weights:
-        """End the round, and return any arrays, of any shape and dtype, to send with the model."""
+        """End the round, and return any arrays to send with the model."""
         return {}
 
 
@@ -158,7 +158,7 @@ class LocalRound:
             rule.restore(state)
 
     def finish(self) -> Weights:
-        """Return the arrays, of any shape and dtype, that the rules send with the model."""
+        """Return the arrays that the rules send with the model."""
         arrays: Weights = {}
         for rule in self._rules:
             arrays |= rule.finish()

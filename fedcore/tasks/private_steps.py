@@ -262,7 +262,7 @@ class PrivateSteps:
 
         Parameters
         ----------
-        total : float64 ndarray of any shape, or a dict of such arrays by name
+        total : float64 ndarray, or a dict of such arrays by name
             The result of `clipped_sum`, with all tensors of the model.
 
         Returns

@@ -23,8 +23,7 @@ _DISPENSABLE = ("optimizer/", "batches/position", "replaced-buffers")
 def find_position(state: Weights) -> tuple[int, ...] | None:
     """Return what stands in for a client state, or None if nothing can.
 
-    The state's arrays have any shape and dtype. A task's position is empty, because its schedule
-    follows from the round.
+    A task's position is empty, because its schedule follows from the round.
     """
     if POSITION in state:
         return tuple(state[POSITION].tolist())

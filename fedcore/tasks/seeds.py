@@ -71,8 +71,8 @@ def seeded(
     secret : SeedSecret, optional
         Defaults to that of the enclosing block. Without any, the seed is always public.
     inputs : sequence
-        What the call computes from: buffers, dicts of arrays of any shape and dtype, and values
-        with a stable ``repr``. Only a secret seed depends on them.
+        What the call computes from: buffers, dicts of arrays, and values with a stable ``repr``.
+        Only a secret seed depends on them.
     is_setup : bool
         Whether the call only sets something up, such as a data split. It draws no noise, so its
         seed does not depend on what has been imported.

@@ -27,18 +27,18 @@ if TYPE_CHECKING:
     from fedcore.tasks.task import Weights
 
 Parts: TypeAlias = list[Array]
-"""The values or the totals of one sum: int64 or float64 arrays of any shape."""
+"""The values or the totals of one sum: int64 or float64 arrays."""
 _INT64 = range(-(2**63), 2**63)
 
 
 def own_values(name: str, arrays: Parts) -> Parts:
-    """Return int64 or float64 arrays, of any shape, as the total of a site that is alone."""
+    """Return int64 or float64 arrays as the total of a site that is alone."""
     describe_sum(name, arrays)
     return arrays
 
 
 def refuse_in_simulation(name: str, _arrays: Parts) -> NoReturn:
-    """Refuse arrays of any shape and dtype: simulated clients are created one after the other."""
+    """Refuse the sum: simulated clients are created one after the other."""
     raise TaskRefusedError(
         f"simulated clients cannot make the sum {name!r}; compute it from the whole dataset, or "
         "remove spec.simulation"
@@ -59,7 +59,7 @@ class Sums:
     """A task's access to the sums of its job. By default, each total is the task's own value."""
 
     add_up: Callable[[str, Parts], Parts] = own_values
-    """Takes a name and int64 or float64 arrays of any shape, and returns their totals."""
+    """Takes a name and int64 or float64 arrays, and returns their totals."""
     threshold: SumThreshold = field(default_factory=SumThreshold)
     names: set[str] = field(default_factory=set)
     """Those that the task has used."""
@@ -68,7 +68,7 @@ class Sums:
 
 
 def describe_sum(name: str, arrays: Parts) -> SumLayout:
-    """Return the layout of int64 or float64 arrays of any shape.
+    """Return the layout of int64 or float64 arrays.
 
     Raise `TaskRefusedError` unless they can be summed. Its message does not depend on the values.
     """
@@ -145,10 +145,10 @@ def _shape_like(name: str, own: Array, values: Sequence[float]) -> Array:
 
 
 def name_parts(arrays: Parts) -> Weights:
-    """Return arrays of any shape and dtype by their position, for a channel that needs names."""
+    """Return arrays by their position, for a channel that needs names."""
     return {f"{position:04}": array for position, array in enumerate(arrays)}
 
 
 def list_parts(named: Weights) -> Parts:
-    """Undo `name_parts` for arrays of any shape and dtype."""
+    """Undo `name_parts`."""
     return [named[name] for name in sorted(named)]

@@ -17,8 +17,8 @@ from fedcore.tasks.checkpoints import Checkpoints
 from fedcore.tasks.private_steps import PrivateSteps  # noqa: TC001 - as above
 
 Weights: TypeAlias = dict[str, NDArray[Any]]
-"""Arrays of any shape by name, in the order of `Task.initial_weights`. Names, dtypes and shapes
-must be the same on every client."""
+"""Arrays by name, in the order of `Task.initial_weights`. Names, dtypes and shapes must be the same
+on every client."""
 
 
 class Task(Protocol):
@@ -69,7 +69,7 @@ class Task(Protocol):
         Returns
         -------
         dict of str to ndarray
-            Arrays of any shape, with a float, integer or bool dtype.
+            Arrays with a float, integer or bool dtype.
         """
         ...
 
@@ -272,8 +272,7 @@ class Work:
         With ``spec.privacy``: the batches, clipping and noise for this round. They replace
         ``epochs``.
     extra : dict of str to ndarray
-        With ``spec.strategy``: the request's arrays that are no part of the model, of any shape, by
-        name.
+        With ``spec.strategy``: the request's arrays that are no part of the model, by name.
     config : mapping
         With ``spec.strategy``: the request's JSON values, such as this round's learning rate.
     time_is_up : callable () -> bool, or None

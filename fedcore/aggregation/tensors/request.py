@@ -171,10 +171,7 @@ class RequestFile:
         return WeightsFile(buffer, layout)
 
     def arguments(self) -> tuple[Weights, Weights]:
-        """Return copies of the model and of the extra arrays.
-
-        They have the shapes and dtypes of `WeightsFile.tensors`.
-        """
+        """Return copies of the model and of the extra arrays."""
         tensors = {name: np.array(array) for name, array in self.file.tensors().items()}
         extras = {
             name.removeprefix(EXTRA): array
@@ -214,7 +211,7 @@ def model_signature(layout: Layout) -> dict[str, tuple[str, tuple[int, ...]]]:
 
 
 def model_tensors(tensors: Weights) -> Weights:
-    """Return the arrays that belong to the model, with their shapes and dtypes unchanged."""
+    """Return the arrays that belong to the model."""
     if REQUEST not in tensors:
         return tensors
     return {name: array for name, array in tensors.items() if not name.startswith(RESERVED)}

@@ -77,7 +77,7 @@ class WeightsFile:
         *,
         allocate: Callable[[int], Buffer | None] = scratch.allocate,
     ) -> WeightsFile:
-        """Return a new file with these tensors and roles. Their shapes and dtypes are kept.
+        """Return a new file with these tensors and roles.
 
         It is written to ``buffer`` if that has the right size and holds none of the tensors.
         Otherwise ``allocate`` may provide a buffer of the size that it is given.
@@ -181,7 +181,7 @@ class WeightsFile:
         return memoryview(self._buffer)
 
     def tensors(self) -> Weights:
-        """Return the tensors in header order, as writable views with the stored shapes and dtypes.
+        """Return the tensors in header order, as writable views.
 
         A bfloat16 tensor becomes a float32 copy instead.
         """
@@ -194,7 +194,7 @@ class WeightsFile:
         return arrays
 
     def tensor(self, name: str) -> Array:
-        """Return one array, with the shape and dtype that it has in `tensors`."""
+        """Return one array of `tensors`."""
         return self._array(self._layout.tensor(name))
 
     def overwrite(self, weights: Weights, *, method: str = "train") -> None:
@@ -341,7 +341,7 @@ def storage_order(tensor: Tensor) -> tuple[int, str, str]:
 
 
 def encode_header(weights: Weights, roles: Mapping[str, str] | None = None) -> tuple[Layout, bytes]:
-    """Return the layout and the header of a new file that keeps these arrays' shapes and dtypes.
+    """Return the layout and the header of a new file with these arrays.
 
     It raises the same errors as `WeightsFile.encode`.
     """

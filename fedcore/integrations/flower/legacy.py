@@ -70,7 +70,7 @@ def run_legacy_strategy(
 ) -> Weights:
     """Run the components that a ``server_fn`` has returned, any of which may be None.
 
-    Return the final arrays, of any shape and dtype, named ``0``, ``1`` and so on.
+    Return the final arrays, named ``0``, ``1`` and so on.
     """
     if server is not None:
         run.refuse(
@@ -176,7 +176,7 @@ def legacy_reply(
 ) -> RecordDict:
     """Return the reply of a ``NumPyClient`` with these metrics.
 
-    After training, it also has the arrays in ``weights``, of any shape and dtype.
+    After training, it also has the arrays in ``weights``.
     """
     status = Status(Code.OK, "")
     client_metrics = legacy_metrics(method, metrics)

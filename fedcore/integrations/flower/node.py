@@ -72,7 +72,7 @@ class FlowerNode:
         """Return None, because a ClientApp reports its samples only with each reply."""
 
     def train(self, weights: Weights, work: Work) -> Trained:
-        """Let the ClientApp train. The arrays have any shape and dtype."""
+        """Let the ClientApp train."""
         if "messages" in work.config:
             return self._answer_with_whole_replies("train", weights, work)
         content, samples, metrics = self._answer_for_mean("train", weights, work)
@@ -88,7 +88,7 @@ class FlowerNode:
 
     @client_method
     def evaluate(self, weights: Weights, work: Work) -> Trained:
-        """Let the ClientApp evaluate arrays of any shape and dtype, if this node is sampled."""
+        """Let the ClientApp evaluate a model, if this node is sampled."""
         if "messages" in work.config:
             return self._answer_with_whole_replies("evaluate", weights, work)
         samples = 0
@@ -224,7 +224,7 @@ class InitializingNode(FlowerNode):
     """A node of an app whose strategy has no initial parameters."""
 
     def initial_weights(self, seed: int) -> Weights:  # noqa: ARG002 - the global generators are seeded from it
-        """Return the arrays of the client's ``get_parameters``, of any shape and dtype."""
+        """Return the arrays of the client's ``get_parameters``."""
         content = RecordDict({"getparametersins.config": ConfigRecord()})
         reply = self._call("get_parameters", content)
         weights: Weights = {}

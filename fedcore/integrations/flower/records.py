@@ -36,7 +36,7 @@ _RECORD_CLASSES = {"arrays": ArrayRecord, "metrics": MetricRecord, "config": Con
 
 
 def to_weights(record: ArrayRecord) -> Weights:
-    """Return the arrays of a record with their shapes and dtypes.
+    """Return the arrays of a record.
 
     An array that does not consist of numbers becomes its bytes, as uint8. One without data is left
     out.
@@ -50,7 +50,7 @@ def to_weights(record: ArrayRecord) -> Weights:
 
 
 def to_record(weights: Weights) -> ArrayRecord:
-    """Return a record with these arrays, of any shape and dtype."""
+    """Return a record with these arrays."""
     return ArrayRecord(
         {name: _to_flower_array(np.asarray(array)) for name, array in weights.items()}
     )
@@ -158,7 +158,7 @@ class RecordPacker:
 def unpack_records(packed: list[Any], blobs: Weights, model: Weights) -> RecordDict:
     """Return the records that a `RecordPacker` has described.
 
-    ``blobs`` has the packer's uint8 arrays, and ``model`` the receiver's arrays of any shape.
+    ``blobs`` has the packer's uint8 arrays, and ``model`` the receiver's arrays.
     """
 
     def unpack(value: Any) -> Any:

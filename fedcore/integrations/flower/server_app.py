@@ -56,7 +56,7 @@ class Finished:
     """The end of the ServerApp."""
 
     weights: Weights
-    """The strategy's final arrays, of any shape and dtype."""
+    """The strategy's final arrays."""
 
 
 class _Abandoned(BaseException):
@@ -76,7 +76,7 @@ class ServerRun:
     nodes : int
         Number of nodes.
     initial : dict of ndarray, optional
-        A node's initial arrays, of any shape and dtype, for a strategy that has none.
+        A node's initial arrays, for a strategy that has none.
     """
 
     current: ClassVar[ServerRun | None] = None

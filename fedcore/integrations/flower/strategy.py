@@ -119,7 +119,7 @@ class StockFedAvg(_ServerAppStrategy):
     def start(self, weights: Weights) -> Any:
         """Start the app.
 
-        ``weights`` has a node's initial arrays of any shape and dtype, if the app needs them.
+        ``weights`` has a node's initial arrays, if the app needs them.
         """
         event = self._begin(weights, {})
         assert isinstance(event, Exchange)
@@ -299,7 +299,7 @@ class AnyStrategy(_ServerAppStrategy):
     def start(self, weights: Weights) -> Any:
         """Start the app.
 
-        ``weights`` has a node's initial arrays of any shape and dtype, if the app needs them.
+        ``weights`` has a node's initial arrays, if the app needs them.
         """
         return self._state(self._begin(weights, {}))
 

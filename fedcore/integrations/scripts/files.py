@@ -79,7 +79,7 @@ class ScriptFiles:
         """The model that is on its way from one process to the other."""
 
     def write_weights(self, weights: Weights) -> None:
-        """Write arrays of any shape and supported dtype to `weights`."""
+        """Write arrays of supported dtypes to `weights`."""
         self.weights.unlink(missing_ok=True)
         source = _find_file_of(weights)
         if source is not None and source.link(self.weights):
@@ -88,7 +88,7 @@ class ScriptFiles:
             file.writelines(_pieces(weights))
 
     def write_shards(self, weights: Weights, *, is_first: bool) -> None:
-        """Write one process's part of `weights`, from arrays of any shape and supported dtype.
+        """Write one process's part of `weights`.
 
         All processes write their `Shard` entries at the same time, and the first one also writes
         everything else. The file must not be left from an earlier model.
@@ -109,7 +109,7 @@ class ScriptFiles:
                     file.write(raw_bytes(entry))
 
     def read_weights(self, targets: Weights) -> Weights:
-        """Return the arrays of `weights`, with the shapes and dtypes that were written.
+        """Return the arrays of `weights`.
 
         Those for which ``targets`` has a contiguous array of the same name, shape and dtype are
         read into it. The others are mapped.
@@ -125,7 +125,7 @@ class ScriptFiles:
         return arrays
 
     def write_state(self, arrays: Weights) -> str:
-        """Store arrays of any shape and supported dtype durably, and return their file's name."""
+        """Store arrays durably, and return their file's name."""
         # The name is the checksum, so it is known only at the end.
         part = self.folder / f"{os.getpid()}{_SUFFIX}"
         checksum = xxh3_128()
@@ -147,7 +147,7 @@ class ScriptFiles:
         return path.name
 
     def map_state(self, name: str) -> Weights:
-        """Return the arrays of a file of `write_state`, with their shapes and dtypes.
+        """Return the arrays of a file of `write_state`.
 
         Raises
         ------
@@ -179,7 +179,7 @@ class ScriptFiles:
 
 
 def map_arrays(file: BinaryIO) -> Weights:
-    """Return the arrays of an open file, with the stored shapes and dtypes.
+    """Return the arrays of an open file.
 
     Writing to them does not change the file.
     """
@@ -225,7 +225,7 @@ def _write_shard(file: BinaryIO, offset: int, shard: Shard) -> None:
 
 
 def name_state(arrays: Weights) -> str:
-    """Return the name that `ScriptFiles.write_state` gives to arrays of any shape and dtype."""
+    """Return the name that `ScriptFiles.write_state` gives to these arrays."""
     checksum = xxh3_128()
     for piece in _pieces(arrays):
         checksum.update(piece)
@@ -242,7 +242,7 @@ def _layout(file: BinaryIO) -> Layout:
 
 
 def raw_bytes(array: Array) -> memoryview:
-    """Return the memory of an array of any shape and dtype; a copy if it is not contiguous."""
+    """Return the memory of an array; a copy if it is not contiguous."""
     return np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
 
 

@@ -45,7 +45,7 @@ class TrainingState:
     """The samples of the steps so far."""
 
     def to_arrays(self) -> Weights:
-        """Return the state, with the tensors' shapes and dtypes; nothing if it cannot be read."""
+        """Return the state, or nothing if it cannot be read."""
         try:
             arrays = save_optimizer(self.optimizer, self.initial_groups)
         except TaskSetupError as error:
@@ -70,7 +70,7 @@ class TrainingState:
 
     @torch.no_grad()
     def restore(self, arrays: Weights) -> None:
-        """Go to the state that `to_arrays` has returned, with the same shapes and dtypes."""
+        """Go to the state that `to_arrays` has returned."""
         restore_optimizer(self.optimizer, arrays)
         for name, tensor in self.read_tensors().items():
             tensor.copy_(torch.from_numpy(arrays.pop(_TENSOR + name)))
@@ -93,7 +93,7 @@ class TrainingState:
 
 
 def count_saved_steps(arrays: Weights) -> int:
-    """Return the steps behind a result of `TrainingState.to_arrays`, of any shape and dtype."""
+    """Return the steps behind a result of `TrainingState.to_arrays`."""
     if not arrays:
         return 0
     return int(json.loads(arrays[_NUMBERS].tobytes())["steps"])

@@ -101,7 +101,7 @@ def _module_to_device(module: nn.Module, device: torch.device) -> nn.Module:
 
 
 def map_tensors(function: Callable[[Tensor], Tensor], value: Any) -> Any:
-    """Apply a function to each tensor, of any shape and dtype, in a nested structure."""
+    """Apply a function to each tensor in a nested structure."""
     if isinstance(value, Tensor):
         return function(value)
     return _map_parts(partial(map_tensors, function), value)

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class ProximalTerm(GradientRule):
-    """Adds the gradient of mu/2 * |w - w_global|^2 for some parameters, of any shape and dtype."""
+    """Adds the gradient of mu/2 * |w - w_global|^2 for some parameters."""
 
     def __init__(self, parameters: Iterable[Tensor], mu: float) -> None:
         self._mu = mu
@@ -64,7 +64,7 @@ class ProximalTerm(GradientRule):
         self._has_applied = saved
 
     def finish(self) -> Weights:
-        """Return no arrays of any shape or dtype. Refuse a round that went without the term."""
+        """Return no arrays. Refuse a round that went without the term."""
         # A round may end without a step, as when the loop accumulates gradients.
         if self._has_applied or all(map(self._is_unchanged, self._global_values)):
             return {}

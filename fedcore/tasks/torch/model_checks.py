@@ -26,7 +26,7 @@ _MIN_FROZEN_SHARE = 0.75
 
 
 def is_mostly_frozen(sent: Mapping[str, Tensor], roles: Mapping[str, str]) -> bool:
-    """Return whether the tensors of an update, of any shape and dtype, are mostly constants."""
+    """Return whether the tensors of an update are mostly constants."""
     sizes = {name: tensor.numel() * tensor.itemsize for name, tensor in sent.items()}
     frozen_bytes = sum(sizes[name] for name, role in roles.items() if role == "constant")
     return frozen_bytes >= max(_MIN_FROZEN_BYTES, _MIN_FROZEN_SHARE * sum(sizes.values()))

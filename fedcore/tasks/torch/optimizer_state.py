@@ -32,8 +32,7 @@ def save_optimizer(
 ) -> Weights:
     """Return an optimizer's state, and what it has changed in its parameter groups.
 
-    The arrays have the shapes and dtypes of its tensors. ``initial_groups`` are copies of its
-    parameter groups as they were when it was created.
+    ``initial_groups`` are copies of its parameter groups as they were when it was created.
     """
     saved = optimizer.state_dict()
     arrays: Weights = {}
@@ -74,7 +73,7 @@ def _has_changed(value: Any, initial: Any) -> bool:
 
 
 def restore_optimizer(optimizer: torch.optim.Optimizer, state: Weights) -> None:
-    """Load the arrays of `save_optimizer`, of any shape and dtype, from a client's state.
+    """Load the arrays of `save_optimizer` from a client's state.
 
     They are removed from ``state``, so that they are not held twice.
     """

@@ -49,7 +49,7 @@ class ControlVariates(GradientRule):
     Parameters
     ----------
     tensors : mapping of str to Tensor
-        The model's tensors as the optimizer sees them, of any shape.
+        The model's tensors as the optimizer sees them.
     work : Work
         Its ``extra`` has the server's control variates, and its ``config`` their generation.
     state : dict of str to ndarray
@@ -117,7 +117,7 @@ class ControlVariates(GradientRule):
             entry.rate_sum = rate_sum
 
     def finish(self) -> Weights:
-        """Store the new control variates. Return their changes, with the same shapes and dtypes."""
+        """Store the new control variates, and return their changes."""
         if self._is_outdated():
             self._enter_generation()
         changes = {name: np.zeros_like(array) for name, array in self._server_controls.items()}

@@ -31,7 +31,7 @@ def own_shard(tensor: Any) -> Tensor:
 
 
 def gather_shards(tensor: Any) -> Tensor:
-    """Return the whole of a tensor, with its shape and dtype. All processes have to call this."""
+    """Return the whole of a tensor. All processes have to call this."""
     whole: Tensor = tensor.detach()
     if is_sharded(tensor):
         # A shard may have been offloaded to the CPU, where the processes cannot exchange it.

@@ -80,7 +80,7 @@ class TrainingCheckpoint:
         return Checkpoints(self._read(), self._save_if_due)
 
     def _read(self) -> Weights:
-        """Return the task's arrays, with their shapes and dtypes, if the file has this training."""
+        """Return the task's arrays if the file has this training."""
         if not self._path.exists():
             return {}
         try:

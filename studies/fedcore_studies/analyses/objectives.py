@@ -38,7 +38,7 @@ def to_predictions(objective: str, margins: NDArray[np.float64]) -> NDArray[np.f
 def evaluate_margins(
     objective: str, target: NDArray[Any], margins: NDArray[np.float64]
 ) -> Evaluated:
-    """Return a task's evaluation, given the shapes and dtypes of `score_margins`."""
+    """Return a task's evaluation, with the metrics of `score_margins`."""
     if not len(target):
         return Evaluated(0)
     return Evaluated(len(target), score_margins(objective, target, margins))

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from fedcore.aggregation.tensors.weights_file import Array, Weights
 
 ArrayGroups: TypeAlias = "Mapping[str, Weights]"
-"""Arrays of any shape by group, such as ``weights`` or ``state``, and by name."""
+"""Arrays by group, such as ``weights`` or ``state``, and by name."""
 
 Reader: TypeAlias = "Callable[[memoryview], int]"
 """Fills a buffer as far as it can, and returns the number of bytes; 0 at the end."""
@@ -93,7 +93,7 @@ def receive(
 def decode(
     read: Reader, max_bytes: float, reusable: Weights, max_json_bytes: float = MAX_JSON_BYTES
 ) -> tuple[bytearray, ArrayGroups]:
-    """Return a message with its arrays, of any shape and dtype, as `receive` does."""
+    """Return a message with its arrays, as `receive` does."""
     text, _, layout = _read_head(read, max_bytes, max_json_bytes)
     groups: dict[str, Weights] = defaultdict(dict)
     if layout is None:

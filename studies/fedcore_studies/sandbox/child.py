@@ -126,7 +126,7 @@ class _ProgressRelay:
         return self.demand.has_saved
 
     def add_up(self, name: str, arrays: Parts) -> Parts:
-        """Return the totals of arrays of any shape."""
+        """Return the totals of arrays."""
         describe_sum(name, arrays)
         with self._lock:
             self._unsent.sum_name = name

@@ -59,7 +59,7 @@ class TaskChild(Protocol):
 
     def send(self, message: BaseModel, groups: ArrayGroups) -> None: ...  # noqa: D102
     def receive(self, reusable: Weights) -> tuple[bytearray, ArrayGroups]:
-        """Return the next message with its arrays, of any shape and dtype."""
+        """Return the next message with its arrays."""
 
     def expect_progress(self) -> None: ...  # noqa: D102
     def allow_rest(self) -> None: ...  # noqa: D102
@@ -168,7 +168,7 @@ class TaskProcess:
             raise self.explain_end() from None
 
     def receive(self, reusable: Weights) -> tuple[bytearray, ArrayGroups]:
-        """Return the child's next message with its arrays, of any shape and dtype.
+        """Return the child's next message with its arrays.
 
         Raise `WorkerExitError` if the child has ended.
         """

@@ -96,7 +96,7 @@ class IsolatedTask:
 
     @property
     def fedcore_methods(self) -> dict[str, Callable[[Weights, Work], Trained]]:
-        """What a strategy may call with arrays of any shape and dtype. None is an attribute."""
+        """The methods that a strategy may call. None of them is an attribute."""
         return {name: partial(self.train, name=name) for name in self._description.client_methods}
 
     @property
@@ -232,7 +232,7 @@ class IsolatedTask:
                 self._process.send(self._decide(reply, work), {})
 
     def _add_up(self, name: str, arrays: Weights) -> Weights:
-        """Return the totals of arrays of any shape. Waiting for other sites is no stall."""
+        """Return the totals of arrays. Waiting for other sites is no stall."""
         self._process.allow_rest()
         totals = self._sums.add_up(name, list_parts(arrays))
         self._process.expect_progress()
@@ -256,7 +256,7 @@ class IsolatedTask:
         return demand
 
     def _fetch_checkpoint(self) -> Weights:
-        """Ask the child for the state that it has offered: arrays of any shape and dtype."""
+        """Ask the child for the state that it has offered."""
         self._process.send(TaskDemand(superseded=False, wants_checkpoint=True), {})
         text, arrays = self._process.receive({})
         reply = REPLY.validate_json(text)

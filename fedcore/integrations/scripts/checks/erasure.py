@@ -170,7 +170,7 @@ def _trusts_last_gradient(optimizer: Optimizer) -> bool:
 
 
 def sample_values(tensors: Iterable[Tensor]) -> Tensor:
-    """Return a copy of evenly spaced values of tensors of any shape, as a float32 CPU vector.
+    """Return a copy of evenly spaced values of tensors, as a float32 CPU vector.
 
     Of a sharded tensor, they come from this process's shard.
     """

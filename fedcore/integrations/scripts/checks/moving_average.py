@@ -28,7 +28,7 @@ class MovingAverageCheck:
     Parameters
     ----------
     trained : sequence of Tensor
-        The parameters that are trained and sent, of any shape and dtype.
+        The parameters that are trained and sent.
     ignored : collection of int
         The ids of tensors that are no local average, because they are sent or trained themselves.
     """

@@ -39,7 +39,7 @@ class ExportCheck:
         self._global_weights: Weights = {}
 
     def after_load(self, weights: Weights) -> None:
-        """Keep the global model: arrays of its shapes and dtypes that the script cannot change."""
+        """Keep the global model, in arrays that the script cannot change."""
         self._global_weights = weights
         self._global_markers = self._model.all_markers()
 

@@ -57,8 +57,8 @@ def epochs(
         What the script iterates over, such as ``range(1, n + 1)``. In a longer job, a number or a
         ``range`` goes on past its end.
     model : torch.nn.Module or dict of ndarray
-        Its tensors may have any shape and dtype, but these must be the same on all workers. Dicts
-        and lists may be nested.
+        Its tensors must have the same shapes and dtypes on all workers. Dicts and lists may be
+        nested.
     *objects
         Optimizers, schedulers and anything else with ``state_dict`` and ``load_state_dict``, and
         random number generators. Their state survives a restart, and never leaves the worker. Also

@@ -94,7 +94,7 @@ class Handover:
         self._current = None
 
     def read_arrays(self) -> Weights:
-        """Return the arrays that the worker has sent last, with their shapes and dtypes."""
+        """Return the arrays that the worker has sent last."""
         return self._files.read_weights({})
 
     def load(self, state: bytes, noisy_steps: History) -> bool:
@@ -158,7 +158,7 @@ class Handover:
             reseed("round", self._job.index, os.environ.get("RANK"), inputs=inputs)
 
     def write_model(self, extra: Weights) -> str:
-        """Write the model and ``extra`` arrays, of any shape and dtype, to the worker's file.
+        """Write the model and ``extra`` arrays to the worker's file.
 
         Of several processes, only the first writes, unless each has a shard. Each returns a hash of
         what should be the same in all, so that the worker can compare them. A single process

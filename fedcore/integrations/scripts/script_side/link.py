@@ -75,7 +75,7 @@ def current_job() -> ScriptJob | None:
 
 
 def ask_for_total(name: str, arrays: Parts) -> Parts:
-    """Return the totals of int64 or float64 arrays of any shape, before there is a `WorkerLink`."""
+    """Return the totals of int64 or float64 arrays, before there is a `WorkerLink`."""
     assert process.connection is not None
     describe_sum(name, arrays)  # so that an error shows the script's line
     process.has_made_sum = True
@@ -168,7 +168,7 @@ class WorkerLink:
         return verdict
 
     def rebuild_work(self, work: ScriptWork, extra: Weights, loop: TrainingLoop) -> Work:
-        """Return the `Work` of a round, with ``extra`` arrays of any shape and dtype."""
+        """Return the `Work` of a round, with ``extra`` arrays."""
         self._verdict = ScriptVerdict()
         self._unsent_reports = 0
 

@@ -714,12 +714,12 @@ class Loop:
         return self.handover.save_state(is_within_epoch=is_within_epoch, defers_file=defers_file)
 
     def state_dict(self) -> _LoopState:
-        """Return the position, the samples, and the rules' arrays, of any shape and dtype."""
+        """Return the position, the samples, and the rules' arrays."""
         samples = self.report.samples, self.report.knows_samples
         return asdict(self.position), samples, self._rule_state
 
     def load_state_dict(self, state: _LoopState) -> None:
-        """Restore a result of `state_dict`, with its shapes and dtypes, into the same objects."""
+        """Restore a result of `state_dict` into the same objects."""
         position, samples, rule_state = state
         vars(self.position).update(position)
         self._rule_state.clear()

@@ -51,7 +51,7 @@ class ScriptModel:
     def gradient_rules(self, work: Work, mu: float, state: Weights) -> list[GradientRule]:  # noqa: ARG002 - for `TorchModel`
         """Return the rules for a round from the loaded model, or raise `TaskRefusedError`.
 
-        They keep arrays of any shape and dtype in ``state``.
+        They keep their arrays in ``state``.
         """
         if any(name.startswith(CONTROL_PREFIX) for name in work.extra):
             raise TaskRefusedError("SCAFFOLD needs a PyTorch module; remove spec.strategy")
@@ -83,7 +83,7 @@ class ScriptModel:
         return False
 
     def weights(self) -> Weights:
-        """Return the arrays that are sent, with the model's own shapes and dtypes."""
+        """Return the arrays that are sent."""
         return {name: np.asarray(leaf) for name, leaf in named_leaves(self._tree()).items()}
 
     def _tree(self) -> Any:
@@ -154,10 +154,7 @@ class ScriptModel:
         }
 
     def memory(self) -> Weights:
-        """Return those of `weights` that may be overwritten with the values for `load`.
-
-        They keep their shapes and dtypes.
-        """
+        """Return those of `weights` that may be overwritten with the values for `load`."""
         return {}
 
     def reshard(self) -> None:
@@ -241,7 +238,7 @@ def check_shapes(leaves: dict[str, Any], weights: Weights) -> None:
 
 
 def find_mismatch(leaves: dict[str, Any], weights: Weights) -> str | None:
-    """Return the name of an array of any dtype that one model lacks, or has in another shape."""
+    """Return the name of an array that one model lacks, or has in another shape."""
     local_shapes = {(name, leaf.shape) for name, leaf in leaves.items()}
     global_shapes = {(name, array.shape) for name, array in weights.items()}
     return min((name for name, _ in local_shapes ^ global_shapes), default=None)

@@ -35,7 +35,7 @@ class PendingGradients:
                     setattr(gradient, _VERSION_AT_STEP, _version(gradient))
 
     def state_dict(self) -> list[Tensor | None]:
-        """Return a gradient or None for each parameter, with its shape and dtype."""
+        """Return a gradient or None for each parameter."""
         return [_pending(parameter.grad) for parameter in self._module.parameters()]
 
     def load_state_dict(self, state: list[Tensor | None]) -> None:

@@ -57,7 +57,7 @@ class ShardedModel(TorchModel):
             part.reshard()
 
     def gradient_rules(self, work: Work, mu: float, state: Weights) -> list[GradientRule]:
-        """Return FedProx, if the job has it. It keeps no arrays of any shape or dtype."""
+        """Return FedProx, if the job has it. It keeps nothing in ``state``."""
         if has_control_variates(work):
             raise TaskRefusedError(
                 "SCAFFOLD keeps whole copies of the model, so it cannot be used with FSDP; remove "
@@ -68,7 +68,7 @@ class ShardedModel(TorchModel):
     def weights(self) -> Weights:
         """Return the tensors that are sent, with a `Shard` for each sharded one.
 
-        They have their shapes and dtypes; bfloat16 becomes float32.
+        Tensors in bfloat16 become float32.
         """
         self.reshard()
         return super().weights()
@@ -79,7 +79,7 @@ class ShardedModel(TorchModel):
         return Shard(tuple(tensor.shape), self._regions[id(tensor)], defer(own_shard(tensor)))
 
     def memory(self) -> Weights:
-        """Return no arrays of any shape or dtype, because `load` reads only parts of the file."""
+        """Return no arrays, because `load` reads only parts of the file."""
         return {}
 
     def load(self, weights: Weights) -> None:

@@ -112,9 +112,9 @@ def sync(
     Parameters
     ----------
     model : torch.nn.Module or tree of arrays
-        A tree consists of dicts, lists, tuples or dataclasses, with arrays of any shape and dtype
-        as its leaves. Modules and NumPy arrays are updated in place. For other arrays, such as
-        JAX's, go on with the result's ``model``.
+        A tree consists of dicts, lists, tuples or dataclasses, with arrays as its leaves. Modules
+        and NumPy arrays are updated in place. For other arrays, such as JAX's, go on with the
+        result's ``model``.
     *objects
         As for `epochs`. Later calls may leave them out. Without `epochs`, they may also be plain
         values that can be pickled, such as an optimizer's state or a random key: pass these in

@@ -162,7 +162,7 @@ class TorchModel(ScriptModel):
         return self._checks.has_trained_other
 
     def weights(self) -> Weights:
-        """Return the tensors that are sent, with their shapes and dtypes; bfloat16 becomes float32.
+        """Return the tensors that are sent; bfloat16 becomes float32.
 
         They share the module's memory, or else are a `DeferredArray`.
 
@@ -256,9 +256,7 @@ class TorchModel(ScriptModel):
         return 'torch.save(model.state_dict(), "model.pt")'
 
     def memory(self) -> Weights:
-        """Return those of `weights` that share the module's memory, with their shapes
-        and dtypes.
-        """
+        """Return those of `weights` that share the module's memory."""
         tensors = {
             name: tensor
             for name, tensor in named_tensors(self._module).items()

@@ -24,7 +24,7 @@ def is_tree(value: object) -> bool:
 
 
 def named_leaves(tree: Any) -> dict[str, Any]:
-    """Return the arrays of a tree, of any shape and dtype, by names such as ``layers.0.kernel``."""
+    """Return the arrays of a tree by names such as ``layers.0.kernel``."""
     leaves: dict[str, Any] = {}
 
     def collect(name: str, leaf: Any) -> Any:

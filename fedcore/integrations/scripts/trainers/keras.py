@@ -175,7 +175,7 @@ class _Weights:
             self._variables[name] = variable
 
     def state_dict(self) -> Weights:
-        """Return copies of the weights, with the shapes and dtypes of the model's variables."""
+        """Return copies of the weights."""
         _fetch_variables(self._model)
         return {name: _to_array(variable) for name, variable in self._variables.items()}
 

@@ -56,7 +56,7 @@ def _uses_own_start(trainer: Any) -> bool:
 
 
 def _deciding_parameters(trainer: Any) -> list[torch.Tensor]:
-    """Return the trained parameters that all sites have to start with, of any shape and dtype."""
+    """Return the trained parameters that all sites have to start with."""
     model = trainer.model
     trained = {name: tensor for name, tensor in model.named_parameters() if tensor.requires_grad}
     if not hasattr(model, "peft_config"):

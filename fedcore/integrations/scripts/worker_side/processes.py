@@ -261,7 +261,7 @@ class ScriptProcesses:
 
 
 def _agree_on_sum(calls: Sequence[tuple[str, Parts]], processes: int) -> tuple[str, Parts]:
-    """Return the name and the arrays, of any shape, that all processes have passed for a sum."""
+    """Return the name and the arrays that all processes have passed for a sum."""
     name, arrays = calls[0]
     is_same_call = len(calls) == processes
     for other_name, others in calls[1:]:

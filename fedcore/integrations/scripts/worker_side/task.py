@@ -174,7 +174,7 @@ class ScriptTask:
         return None if self._description.evaluates else 0
 
     def initial_weights(self, seed: int) -> Weights:  # noqa: ARG002 - a script sets its own
-        """Return the model as it was before the loop, with its shapes and dtypes."""
+        """Return the model as it was before the loop."""
         return map_arrays(self._initial_weights)
 
     def roles(self) -> dict[str, str]:
@@ -366,7 +366,7 @@ class ScriptTask:
         self.fedcore_notes = ScriptNotes(whole_epochs=first.whole_epochs, rows=rows)
 
     def _is_idle(self, base: Weights, trained: Weights) -> bool:
-        """Return whether a round has changed no parameter, of any shape and dtype."""
+        """Return whether a round has changed no parameter."""
         # Buffers have a role, and parameters have none. A model may consist only of buffers.
         parameters = [name for name in trained if name not in self.roles()]
         names = parameters or list(trained)

@@ -89,7 +89,7 @@ class SiteSum:
         return self.release(self.compute(analysis, analysis.prepare(rows), **arguments), rows)
 
     def release(self, sums: Mapping[str, Any], rows: SiteRows) -> Weights:
-        """Return sums as arrays of any shape and dtype, or raise `DisclosureRiskError`."""
+        """Return sums as arrays, or raise `DisclosureRiskError`."""
         arrays = {}
         for name, entry in sums.items():
             if isinstance(entry, Counts | Totals):
@@ -347,7 +347,7 @@ class Analysis:
     # -- for the organizer -------------------------------------------------------------------------
 
     def read_rows(self, totals: Weights) -> None:
-        """Set `account` from the totals of `describe_rows`, which gives their shapes and dtypes."""
+        """Set `account` from the totals of `describe_rows`."""
         if self.is_pooled:
             strictest = ((totals["rows.thresholds"] > 0) * _THRESHOLDS).max(axis=1).tolist()
             self.pooled_rules = DatasetRules(min_count=strictest[0], min_cell_count=strictest[1])

@@ -52,7 +52,7 @@ class AnalysisTask:
     def sums(self, weights: Weights, work: Work) -> Weights:
         """Return the sum that the request names, and the account of the rows behind it.
 
-        ``weights`` are its arguments. The sum determines their shapes and dtypes, and its own.
+        ``weights`` are its arguments.
         """
         return self._answer(str(work.config.get("sum")), weights)
 

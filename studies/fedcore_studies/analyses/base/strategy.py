@@ -27,7 +27,7 @@ class AnalysisStrategy(Strategy):
         self._next_step: Any = None
 
     def start(self, weights: Weights) -> Any:  # noqa: ARG002 - the signature of the method
-        """Start without totals. ``weights`` is ignored, whatever its shapes and dtypes."""
+        """Start without totals. ``weights`` is ignored."""
         return []
 
     def request(self, state: Any, round: int) -> Request:  # noqa: A002, ARG002 - as above

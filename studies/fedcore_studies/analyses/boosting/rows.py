@@ -73,7 +73,7 @@ class BoostedRows:
         return len(self.target)
 
     def follow(self, model: Weights) -> None:
-        """Bring the margins up to date, given the shapes and dtypes of `trees`.
+        """Bring the margins up to date with a model in the form of `trees`.
 
         Only new trees are applied, if the others are unchanged.
         """

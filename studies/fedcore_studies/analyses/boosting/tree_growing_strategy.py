@@ -62,7 +62,7 @@ class TreeGrowingStrategy(Strategy):
             raise StrategyError("spec.strategy.parameters.learningRate must not be greater than 1")
 
     def start(self, weights: Weights) -> _State:
-        """Check that the job has enough rounds, and no initial weights of any shape or dtype."""
+        """Check that the job has enough rounds, and no initial weights."""
         if weights:
             raise StrategyError("boosting cannot start from a model; remove task.initialWeights")
         depth = self._options.max_depth

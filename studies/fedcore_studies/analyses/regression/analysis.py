@@ -258,7 +258,7 @@ class Regression(RegressionSettings):
         coefficients: Floats,
         center: Floats,
     ) -> Weights:
-        """Return the marked ones of the job's diagnostics; `blank_sums` has shapes and dtypes."""
+        """Return the marked ones of the job's diagnostics, in the form of `blank_sums`."""
         model = self._find_model(frame, categories, coefficients, center)
         if wanted.shape != (len(self._diagnostics),):
             raise DeclinedError("the job's parameters do not include what is requested")

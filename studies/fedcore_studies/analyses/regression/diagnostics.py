@@ -102,7 +102,7 @@ def compute_diagnostic(
 
 
 def overflows(sums: Weights) -> bool:
-    """Return whether arrays of any shape and dtype have a value that cannot be added up."""
+    """Return whether arrays have a value that cannot be added up."""
     return not all((np.abs(values) < 1e300).all() for values in sums.values())
 
 

@@ -77,7 +77,7 @@ def _sum_cells(rows: SiteRows, name: str, by: str, shape: tuple[int, ...]) -> Ar
 
 @np.errstate(invalid="ignore")  # a group may be empty
 def tabulate_balance(analysis: Analysis, summary: Summary, totals: Weights, by: str) -> ResultTable:
-    """Return the table for the totals of `sum_balance`, which gives their shapes and dtypes."""
+    """Return the table for the totals of `sum_balance`."""
     groups = categories_of(analysis.schema[by])
     columns = range(1, 1 + len(groups))
     rules = analysis.pooled_rules

@@ -221,7 +221,7 @@ class _SiteTrial:
         return SumThreshold(rows=0 if is_known else None)
 
     def _add_up_alone(self, name: str, arrays: Parts) -> Parts:
-        """Return the site's own arrays, of any shape, unless the gate would refuse their sum."""
+        """Return the site's own arrays, unless the gate would refuse their sum."""
         offer = self._offer
         size = describe_sum(name, arrays).size
         if offer.evaluate_only:

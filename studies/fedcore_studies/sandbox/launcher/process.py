@@ -295,7 +295,7 @@ class LaunchedProcess:
         self._stalls_at = math.inf
 
     def send(self, message: BaseModel, groups: ArrayGroups) -> None:
-        """Send a message with its arrays, of any shape and dtype."""
+        """Send a message with its arrays."""
         pieces = channel.encode(message, groups)
         try:
             self._line.relay(pieces)
@@ -305,7 +305,7 @@ class LaunchedProcess:
             raise _blame_launcher(f"cannot use launcher.folder: {error}") from error
 
     def receive(self, reusable: Weights) -> tuple[bytearray, ArrayGroups]:
-        """Return the child's next message with its arrays, of any shape and dtype.
+        """Return the child's next message with its arrays.
 
         Raises
         ------

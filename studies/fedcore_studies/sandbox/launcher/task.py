@@ -186,7 +186,7 @@ class LaunchedTask(IsolatedTask):
             raise WorkerExitError(status)
 
     def _add_up(self, name: str, arrays: Weights) -> Weights:
-        """Return the totals of arrays of any shape, without holding a node for other sites."""
+        """Return the totals of arrays, without holding a node for other sites."""
         self._process.release_when_idle()
         totals = super()._add_up(name, arrays)
         self._made_sums.add(name)

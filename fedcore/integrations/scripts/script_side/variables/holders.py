@@ -148,7 +148,7 @@ class Items(Holder):
 
 
 class Values(Holder):
-    """A writable array or tensor, of any shape and dtype."""
+    """A writable array or tensor."""
 
     def __init__(self, array: Any) -> None:
         super().__init__({})
@@ -244,12 +244,12 @@ class Stateful(Holder):
 
 
 def copy_array(array: Any) -> Any:
-    """Return a copy of an array, or of a tensor without its graph, of the same shape and dtype."""
+    """Return a copy of an array, or of a tensor without its graph."""
     return np.array(array) if isinstance(array, np.ndarray) else array.detach().clone()
 
 
 def hash_sample(array: Any) -> int:
-    """Hash the values of an array or a tensor of any shape and dtype, or some of a large one."""
+    """Hash the values of an array or a tensor, or some of a large one."""
     # An odd stride does not stay in one column of a typical table.
     if isinstance(array, np.ndarray):
         return xxh3_64_intdigest(array.flat[:: array.size // _NUMPY_SAMPLE | 1].tobytes())

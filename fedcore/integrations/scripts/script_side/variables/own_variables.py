@@ -155,7 +155,7 @@ class OwnVariables:
             self._enumeration = None
 
     def save(self, *, is_within_epoch: bool) -> SavedVariables:
-        """Return copies of the variables. Their arrays have any shape and dtype."""
+        """Return copies of the variables."""
         at_start = self._at_epoch_start if is_within_epoch else None
         changes = self._find_changes()
         self._saved_slots = list(changes)

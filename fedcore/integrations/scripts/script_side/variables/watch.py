@@ -59,7 +59,7 @@ _COUNTING: tuple[type, ...] = (itertools.count, *(type(iter(items)) for items in
 
 
 class Pickled(NamedTuple):
-    """A value as a pickle, and copies of its arrays and tensors, of any shape and dtype."""
+    """A value as a pickle, and copies of its arrays and tensors."""
 
     stream: bytes
     arrays: list[Any]
@@ -250,7 +250,7 @@ class ObjectWatch:
 
 
 def is_array(value: Any) -> bool:
-    """Return whether a value is an array or a tensor, of any shape and dtype."""
+    """Return whether a value is an array or a tensor."""
     return isinstance(value, np.ndarray) or is_torch(value, "Tensor")
 
 
