@@ -99,7 +99,7 @@ test-integration: $(VENV)/.dev bytecode programs ## Run the tests with real proc
 test-e2e: $(VENV)/.dev bytecode programs ## Run the operator's main paths on a real Kubernetes
 	$(PYTEST) -m 'e2e and not ($(IN_SLICES))'
 
-test-long: ## Run one slice of the other tests: SLICE=number, or else the one that the number of commits chooses
+test-long: ## Run one slice of the other tests: SLICE=number or file, or else the one that the number of commits chooses
 	@arguments=$$($(PYTHON) -m tests.slices --make='$(SLICE)') && $(MAKE) --no-print-directory $$arguments
 
 # test-long calls the target for the environment of its slice.

@@ -155,6 +155,7 @@ nav:
       - Architecture: development/architecture.md
       - Design decisions: development/decisions.md
       - Change a stored format: development/stored-formats.md
+      - Random tests: development/random-tests.md
       - The test cluster: development/cluster.md
       - Write documentation: development/docs.md
       - Publish a release: development/publishing.md

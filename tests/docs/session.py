@@ -72,13 +72,12 @@ REHEARSED = {
     "fedcore site unit": "needs a site that has joined",
     "fedcore site jobs": "needs a site that runs",
     "fedcore site approve": "as fedcore site jobs",
-    "python -m bench": "takes minutes; tests/bench and tests/bench/experiments run each kind small",
+    "python -m bench": "takes minutes; tests/bench/test_page.py checks the commands",
     "python -m pytest": "runs the tests, of which this is one",
     "python -m tests.reference": "takes minutes; tests/reference runs the same jobs and mutations",
     "python -m tests.reference.mutations": "as python -m tests.reference",
-    "python -m tests.cluster": (
-        "makes and removes clusters beside that of the tests; tests/cluster does it"
-    ),
+    "python -m tests.cluster": "makes and removes clusters beside that of the tests",
+    "python -m tests.slices": "needs the checkout; each run of CI uses it",
 }
 """Commands, by the words they begin with, and why they do not run in a session."""
 
@@ -110,7 +109,6 @@ def run(
     *,
     programs: Mapping[str, str] | None = None,
     seconds: float = SECONDS,
-    variables: Mapping[str, str] = os.environ,
 ) -> Session:
     """Write the files and run the commands of ``blocks``, in their order.
 
@@ -125,15 +123,13 @@ def run(
         Takes the place of a rehearsed program: there is a cluster, for instance.
     seconds : float
         Deadline for all together.
-    variables : mapping
-        The environment to inherit. A thread needs a copy, as others may change the process's own.
     """
     record = folder.parent / f"{folder.name}.commands"
     _make_checkout(folder)
     _make_programs(folder / ".venv/bin", record, programs or {})
     script = "\n".join(["set -euo pipefail", *(line for block in blocks for line in _lines(block))])
     inherited = {
-        name: value for name, value in variables.items() if not name.startswith("FEDCORE_")
+        name: value for name, value in os.environ.items() if not name.startswith("FEDCORE_")
     }
     environment = {**inherited, "PATH": str(folder / ".venv/bin"), "PYTHONDONTWRITEBYTECODE": "1"}
     with subprocess.Popen(

@@ -3,16 +3,13 @@
 """
 
 import json
-import os
 import re
 import shlex
 import subprocess
-from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 
 import pytest
 import yaml
-from tests.lanes.table import SHARDS
 from typer.main import get_command
 
 from docs.site import cli_page
@@ -95,7 +92,7 @@ def test_blocks_say_what_they_are(page):
             json.loads(block.text)
 
 
-@pytest.mark.long
+@pytest.mark.integration
 @pytest.mark.studies
 def test_the_command_line_reference_is_current():
     assert (REPOSITORY / "docs/reference/cli.md").read_text(encoding="utf-8") == cli_page.page(), (
@@ -116,43 +113,19 @@ def own_blocks(page):
 
 
 @pytest.fixture(scope="module")
-def sessions(request, tmp_path_factory):
-    """Sessions of the pages that are asked for, by path.
-
-    Two at a time, as much of a run is waiting.
-    """
-    pages = [
-        item.callspec.params["page"]
-        for item in request.session.items
-        if getattr(item, "originalname", "") == "test_commands_run"
-    ]
-    pool = ThreadPoolExecutor(2)
+def warm_fedcore():
     with warm.serving() as command:
-
-        def begin(page):
-            programs = (
-                {}
-                if page.path == COLD or not warm.FORKS
-                else {"fedcore": f'{shlex.join(command)} "$@"'}
-            )
-            return pool.submit(
-                run,
-                own_blocks(page),
-                tmp_path_factory.mktemp("page") / "checkout",
-                programs=programs,
-                variables=dict(os.environ),
-            )
-
-        yield {page.path: begin(page) for page in pages}
-        pool.shutdown(cancel_futures=True)
+        yield f'{shlex.join(command)} "$@"'
 
 
 @pytest.mark.long
-@pytest.mark.timeout(2 * SECONDS + 60)
+@pytest.mark.timeout(SECONDS + 60)
 @pytest.mark.parametrize("page", COMMANDS, ids=str)
 @pytest.mark.studies
-def test_commands_run(page, sessions):
-    check_session(page.path, sessions[page.path].result())
+def test_commands_run(page, warm_fedcore, tmp_path):
+    programs = {} if page.path == COLD or not warm.FORKS else {"fedcore": warm_fedcore}
+    session = run(own_blocks(page), tmp_path / "checkout", programs=programs)
+    check_session(page.path, session)
 
 
 @pytest.mark.long
@@ -227,7 +200,6 @@ def test_commands_in_running_text_exist(page):
             r"^([a-z0-9-]+):", (REPOSITORY / "Makefile").read_text(encoding="utf-8"), re.MULTILINE
         )
     )
-    targets |= {f"shard-{shard.name}" for shard in SHARDS}
     for text in (command for line in page.code for command in line.split(" | ")):
         words = text.replace("\\|", "|").split()
         if of(words, "make") and len(words) > 1:

@@ -21,12 +21,20 @@ def main():
         for number, one in slices.items():
             print(describe(number, one))
     else:
-        number = arguments.make or str(count_commits() % len(slices) + 1)
-        if not number.isdecimal() or int(number) not in slices:
-            sys.exit(f"error: SLICE is a number from 1 to {len(slices)}; {parser.prog} lists them")
-        chosen = slices[int(number)]
-        print(describe(number, chosen), file=sys.stderr)
-        print(f"long-{chosen.environment} PART={chosen.part} FILES={','.join(chosen.files)}")
+        print(choose(slices, arguments.make or str(count_commits() % len(slices) + 1)))
+
+
+def choose(slices, name):
+    """Return the arguments with which make runs a slice, or the long tests of a file."""
+    if name.isdecimal() and int(name) in slices:
+        chosen = slices[int(name)]
+        print(describe(name, chosen), file=sys.stderr)
+        return f"long-{chosen.environment} PART={chosen.part} FILES={','.join(chosen.files)}"
+
+    targets = {f"long-{one.environment}" for one in slices.values() if name in one.files}
+    if not targets:
+        sys.exit(f"error: SLICE must be a number up to {len(slices)}, or a file with long tests")
+    return f"{' '.join(sorted(targets))} PART=1/1 FILES={name}"
 
 
 def describe(number, one):

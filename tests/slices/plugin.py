@@ -34,8 +34,15 @@ def pytest_collection_modifyitems(config, items):
         items[:] = selected[number - 1 :: count]
 
 
-def pytest_terminal_summary(terminalreporter, exitstatus, config):
-    if not config.getoption("record") or exitstatus != pytest.ExitCode.OK:
+def pytest_sessionfinish(session):
+    # A file's text may name an environment for which it has no test.
+    has_no_tests = session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED
+    if has_no_tests and session.config.getoption("environment"):
+        session.exitstatus = pytest.ExitCode.OK
+
+
+def pytest_terminal_summary(terminalreporter, config):
+    if not config.getoption("record") or terminalreporter.stats.keys() & {"failed", "error"}:
         return
     seconds = Counter()
     for reports in terminalreporter.stats.values():
