@@ -25,10 +25,8 @@ from support.programs import leave_out, program
 from support.waiting import eventually
 from tests.cluster.places import REPOSITORY
 
-pytestmark = [
-    pytest.mark.integration,
-    pytest.mark.timeout(1800),
-]  # the first run downloads everything
+# The first run downloads everything.
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(1800)]
 
 PROJECT = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]
 PYTHONS = re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["classifiers"]))

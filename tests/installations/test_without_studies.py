@@ -14,10 +14,8 @@ from support.extension import REPOSITORY
 from support.limits import HANG_SECONDS
 from support.ports import free_port
 
-pytestmark = [
-    pytest.mark.integration,
-    pytest.mark.timeout(1800),
-]  # the first run downloads everything
+# The first run downloads everything.
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(1800)]
 
 INSTALL = "pip install ./studies"
 OF_STUDIES = re.compile(

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 
 from fedcore.protocol.messages import STATE_NOT_SAVED
+from support.markers import long_except
 from tests.reference.power_cuts.history import (
     ROUNDS,
     UNIT,
@@ -14,21 +15,8 @@ from tests.reference.power_cuts.history import (
     take_step,
 )
 
-pytestmark = pytest.mark.linux
-
 TASKS = ["plain", "masked", "private", "site", "site masked", "site masked private"]
 SCRIPTS = ["script", "script masked", "script site"]
-
-
-def cases(kinds, *, quick, slow, total):
-    """Return the parameters of a test, of which ``make test`` runs the quick seeds."""
-
-    def marks(seed):
-        if seed < quick:
-            return []
-        return [pytest.mark.long] if seed < slow else [pytest.mark.long]
-
-    return [pytest.param(kind, seed, marks=marks(seed)) for seed in range(total) for kind in kinds]
 
 
 def expected_weights(members):
@@ -72,13 +60,16 @@ def check(history):
         assert len(members) == ROUNDS
 
 
-@pytest.mark.parametrize(("kind", "seed"), cases(TASKS, quick=1, slow=10, total=60))
+@pytest.mark.parametrize("kind", TASKS)
+@pytest.mark.parametrize("seed", long_except(range(60), [0]))
 def test_a_task(kind, seed, tmp_path):
     check(PowerCutHistory(kind, seed, tmp_path))
 
 
 @pytest.mark.fresh_process
-@pytest.mark.parametrize(("kind", "seed"), cases(SCRIPTS, quick=0, slow=10, total=20))
+@pytest.mark.long
+@pytest.mark.parametrize("kind", SCRIPTS)
+@pytest.mark.parametrize("seed", range(20))
 def test_a_script(kind, seed, tmp_path):
     pytest.importorskip("torch")
     check(PowerCutHistory(kind, seed, tmp_path))
