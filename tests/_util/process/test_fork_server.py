@@ -1,5 +1,6 @@
 """The fork server, which a command shares with its libraries since Python 3.14."""
 
+import os
 import subprocess
 import sys
 
@@ -39,6 +40,26 @@ with ProcessPoolExecutor(1, multiprocessing.get_context("forkserver")) as pool:
     pool.submit(exec, BLOCKS_AND_FORKS, {}).result()
 """
 
+COMPLAINS_WHEN_FINALIZED = """
+import os
+
+class Library:
+    def __del__(self, write=os.write):
+        write(1, b"leaked")
+
+os.library = Library()
+print("imported")
+"""
+
+# An orderly exit would kill the server, instead of letting it end by itself.
+LEAVES_THE_SERVER = """
+import os
+from fedcore._util.process.launcher import Launcher
+
+Launcher(preload=["complains"])
+os._exit(0)
+"""
+
 
 def test_a_library_can_terminate_the_processes_that_it_gets_from_the_server():
     """Otherwise, the end of a `multiprocessing.Pool` would wait for them forever."""
@@ -50,3 +71,13 @@ def test_a_fork_of_the_server_can_keep_sigterm_blocked_in_its_own_forks():
     """A worker's watchdog does, until its child has installed a handler."""
     command = [sys.executable, "-c", FORKS_WITH_SIGTERM_BLOCKED]
     assert subprocess.check_output(command, text=True, timeout=HANG_SECONDS) == "True\n"
+
+
+def test_the_server_ends_without_finalizing_its_libraries(tmp_path):
+    """Triton 3.9 would report each object that `gc.freeze` has hidden as a leak."""
+    (tmp_path / "complains.py").write_text(COMPLAINS_WHEN_FINALIZED)
+    command = [sys.executable, "-c", LEAVES_THE_SERVER]
+    environment = os.environ | {"PYTHONPATH": str(tmp_path)}
+    # The output ends when the server does.
+    output = subprocess.check_output(command, env=environment, text=True, timeout=HANG_SECONDS)
+    assert output == "imported\n"
