@@ -30,7 +30,7 @@ def test_training_in_place_changes_the_file():
     "dtype", [np.bool_, np.int8, np.uint8, np.int64, np.float16, np.float32, np.float64]
 )
 def test_overwrite_stores_every_dtype(dtype):
-    values = np.array([[0, 1], [1, 0]], dtype)
+    values = np.array([[0, 1], [0, 0]], dtype)  # not symmetric, so that the order shows
     file = file_of(w=np.zeros((2, 2), dtype))
     file.overwrite({"w": values.T})
     np.testing.assert_array_equal(safetensors.numpy.load(bytes(file.body))["w"], values.T)
