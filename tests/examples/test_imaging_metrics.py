@@ -16,7 +16,7 @@ def monai_values(case):
     """Return the Dice and the HD95 of each class, as MONAI computes them."""
     import torch
 
-    if not hasattr(torch.jit, "interface"):  # MONAI 1.6.2 needs it; see findings/
+    if not hasattr(torch.jit, "interface"):  # gone in PyTorch 2.16, but MONAI 1.6.2 needs it
         torch.jit.interface = lambda code: code
     from monai.metrics import compute_dice, compute_hausdorff_distance
 

@@ -42,7 +42,7 @@ fedcore.federate(model).fit(np.ones((4, 1)), np.ones(4), verbose=0)
 """
 FASTAI = """
 import sys, torch, fedcore
-vars(torch.jit).setdefault("script", lambda code: code)  # findings/torch-jit-removed.sh
+vars(torch.jit).setdefault("script", lambda code: code)  # gone in PyTorch 2.16
 from fastai.tabular.all import *
 
 set_seed(0)

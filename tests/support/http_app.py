@@ -145,8 +145,10 @@ async def healthz(request):
 
 
 def clear_tls_errors():
-    """Empty this thread's OpenSSL error queue, as rejecting a cipher list does
-    (findings/python-tls-stale-error.sh).
+    """Empty this thread's OpenSSL error queue, as rejecting a cipher list does.
+
+    In Python 3.13.16, a BrokenPipeError of one TLS socket stays in that queue, and a read on a
+    healthy socket then raises it too.
     """
     with contextlib.suppress(ssl.SSLError):
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).set_ciphers("no such cipher")

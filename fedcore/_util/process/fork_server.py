@@ -150,8 +150,8 @@ def _unblock_sigterm(server_pid: int) -> None:
 os.setpgid(0, 0)
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 os.register_at_fork(after_in_child=partial(_unblock_sigterm, os.getpid()))
-# It has nothing to save. Finalizing PyTorch is slow, and Triton would report frozen objects as
-# leaks (findings/triton-frozen-leaks.sh).
+# It has nothing to save. Finalizing PyTorch is slow, and Triton 3.9 would report the objects that
+# `gc.freeze` has hidden as leaks.
 atexit.register(os._exit, 0)
 # multiprocessing runs the launcher's main module again in each fork, and runpy warns if that module
 # is among the preloaded ones.

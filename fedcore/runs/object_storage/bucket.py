@@ -404,6 +404,7 @@ class Bucket:
 
 
 def _condition(tag: str | None) -> PutMode:
+    # Leave out the version: obstore 0.12 refuses None, which it returns without versioning.
     return "create" if tag is None else {"e_tag": tag}
 
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 _ISOLATION = (
     "--unshare-all",
-    "--unshare-user",
+    "--unshare-user",  # --disable-userns demands it, and --unshare-all only tries it
     "--disable-userns",  # or the code could mount a file system that no limit covers
     *("--cap-drop", "ALL"),  # for a site that runs as root
     *("--hostname", "localhost"),

@@ -137,7 +137,11 @@ class StudyFit(StudyResult):
 
 
 def _for_r(frame: pd.DataFrame) -> pd.DataFrame:
-    """Choose dtypes that reticulate turns into vectors (findings/reticulate-arrow-strings.sh)."""
+    """Choose dtypes that reticulate turns into vectors.
+
+    With pyarrow installed, reticulate 1.46 leaves a text column of pandas 3 unconverted, and drops
+    a text index.
+    """
     for position, (_, column) in enumerate(frame.items()):
         if column.isna().all():
             frame.isetitem(position, column.astype(float))
