@@ -8,7 +8,7 @@ import pytest
 
 from support.limits import HANG_SECONDS
 
-pytestmark = [pytest.mark.long, pytest.mark.linux]
+pytestmark = [pytest.mark.integration, pytest.mark.linux]
 
 PRINTS_BLOCKED_SIGNALS = """
 import multiprocessing, signal
