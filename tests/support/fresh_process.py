@@ -1,7 +1,7 @@
-"""Run the tests with the marker ``fresh_process`` in a new interpreter, one for each file.
+"""Run the tests with the marker ``fresh_process`` in a new process, one for each file.
 
 A script that runs inside a test installs global hooks in PyTorch, and importing Opacus makes the
-seeds of all later tasks secret. Neither can be undone. The new interpreter is a pytest that runs
+seeds of all later tasks secret. Neither can be undone. The new process is a pytest that runs
 each test when asked, and sends its reports back.
 """
 
@@ -10,6 +10,7 @@ import sys
 import tempfile
 from contextlib import suppress
 from multiprocessing.connection import Connection, Pipe
+from pathlib import Path
 
 import pytest
 
@@ -37,50 +38,69 @@ def lasting_changes():
     return changes
 
 
-class ChildProcess:
-    """The interpreter for one file."""
+class Children:
+    """Starts one child after the other, as forks of a process that has imported PyTorch."""
 
-    def __init__(self, item):
-        self._output = tempfile.TemporaryFile("w+", errors="replace")  # noqa: SIM115 - see `close`
+    def __init__(self, config):
+        self._config = config
+        self._output = tempfile.TemporaryFile("a+", errors="replace")  # noqa: SIM115 - see `close`
         self._connection, theirs = Pipe()
         with theirs:
-            options = [f"--parent-fd={theirs.fileno()}", f"--tb={item.config.option.tbstyle}"]
-            # In the default folder, children that end together would delete the same old files.
-            options.append(f"--basetemp={item.config._tmp_path_factory.mktemp('child')}")
-            options.append(f"--config-file={item.config.inipath}")
-            if item.config.getoption("timeout", None) is not None:
-                options.append(f"--timeout={item.config.getoption('timeout')}")
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "pytest", "--quiet", *options, item.path],
-                cwd=item.config.rootpath,
+                [sys.executable, "-P", Path(__file__).with_name("forks.py"), str(theirs.fileno())],
+                cwd=config.rootpath,
                 stdin=subprocess.DEVNULL,
                 stdout=self._output,
                 stderr=subprocess.STDOUT,
                 pass_fds=[theirs.fileno()],
             )
+        self._has_child = False
 
-    def run(self, item):
-        """Return the reports of a test; none if the process has died."""
-        with suppress(EOFError, OSError):
-            self._connection.send(item.nodeid)
-            restore = item.config.hook.pytest_report_from_serializable
-            return [restore(config=item.config, data=data) for data in self._connection.recv()]
-        return []
+    def run(self, item, *, is_last):
+        """Return the reports of a test. After the last one of its file, the child ends."""
+        if not self._has_child:
+            self._start_child(item.path)
+        self._connection.send(item.nodeid)
+        answer = self._connection.recv()
+        if isinstance(answer, int):
+            return [self._report_end(item, answer)]
+
+        restore = self._config.hook.pytest_report_from_serializable
+        reports = [restore(config=self._config, data=data) for data in answer]
+        if is_last:
+            self._connection.send(None)
+            self._has_child = False
+            if exit_code := self._connection.recv():
+                reports.append(self._report_end(item, exit_code))
+        return reports
+
+    def _start_child(self, path):
+        options = [f"--config-file={self._config.inipath}", f"--tb={self._config.option.tbstyle}"]
+        # In the default folder, children that end together would delete the same old files.
+        options.append(f"--basetemp={self._config._tmp_path_factory.mktemp('child')}")
+        if self._config.getoption("timeout", None) is not None:
+            options.append(f"--timeout={self._config.getoption('timeout')}")
+        self._output.truncate(0)
+        self._connection.send(["--quiet", *options, str(path)])
+        self._has_child = True
+
+    def _report_end(self, item, exit_code):
+        self._has_child = False
+        self._output.seek(0)
+        problem = f"the test's process ended with exit code {exit_code}:\n{self._output.read()}"
+        return pytest.TestReport(item.nodeid, item.location, {}, "failed", problem, "call")
 
     def close(self):
-        """Let the process end, and return its exit code and its output."""
         self._connection.close()
-        exit_code = self._process.wait()
-        with self._output:
-            self._output.seek(0)
-            return exit_code, self._output.read()
+        self._process.wait()
+        self._output.close()
 
 
 class Parent:
     """Hands the marked tests to a child, and checks that the others need none."""
 
     def __init__(self):
-        self._child = None
+        self._children = None
 
     def pytest_collection_finish(self):
         if "opacus" in sys.modules:
@@ -109,27 +129,17 @@ class Parent:
         return True
 
     def _run_in_child(self, item, nextitem):
-        self._child = self._child or ChildProcess(item)
-        reports = self._child.run(item)
+        self._children = self._children or Children(item.config)
         has_more = nextitem and nextitem.path == item.path and nextitem.get_closest_marker(MARKER)
-        if reports and has_more:
-            return reports
-
-        exit_code, output = self._child.close()
-        self._child = None
-        if exit_code or not reports:
-            problem = f"the test's process ended with exit code {exit_code}:\n{output}"
-            failure = pytest.TestReport(item.nodeid, item.location, {}, "failed", problem, "call")
-            reports.append(failure)
-        return reports
+        return self._children.run(item, is_last=not has_more)
 
     def pytest_sessionfinish(self):
-        if self._child is not None:
-            self._child.close()
+        if self._children is not None:
+            self._children.close()
 
 
 class Child:
-    """Runs the tests that the parent asks for, until it closes the connection."""
+    """Runs the tests that the parent asks for, until it sends None."""
 
     def __init__(self, config, connection):
         self._config = config
@@ -140,8 +150,8 @@ class Child:
     def pytest_runtestloop(self, session):
         items = {item.nodeid: item for item in session.items}
         with self._connection, suppress(EOFError):
-            while True:
-                item = items[self._connection.recv()]
+            while test_id := self._connection.recv():
+                item = items[test_id]
                 self._reports = []
                 # With its file as the next item, the file's fixtures stay until the session ends.
                 item.ihook.pytest_runtest_protocol(item=item, nextitem=item.parent)

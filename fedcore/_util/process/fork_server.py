@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 from setproctitle import setproctitle
 
 from fedcore._util.installation import load_analyses
-from fedcore._util.process.launcher import ANALYSES, PRELOAD, importing
+from fedcore._util.process.launcher import ANALYSES, PRELOAD, has_gpu, importing
 
 if TYPE_CHECKING:
     from fedcore._util.process.launcher import Command
@@ -32,9 +32,6 @@ if TYPE_CHECKING:
 SIGNALS = {"torch": signal.SIGUSR1, "torchvision": signal.SIGUSR2, ANALYSES: signal.SIGURG}
 """Libraries that the server imports on a signal. Whether a task needs them is known only after the
 server has started."""
-GPU_DEVICES = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
-"""Devices of NVIDIA, AMD and WSL. A fork cannot use a GPU that its parent has queried, and an
-import may query it."""
 _failed_imports: list[str] = []
 _signaled: set[str] = set()
 
@@ -42,7 +39,7 @@ _signaled: set[str] = set()
 def shareable() -> list[str]:
     """Return the libraries that the server could still import."""
     libraries = [name for name in SIGNALS if name not in sys.modules and name not in _signaled]
-    if any(Path(device).exists() for device in GPU_DEVICES):
+    if has_gpu():
         return [name for name in libraries if not name.startswith("torch")]
     return libraries
 

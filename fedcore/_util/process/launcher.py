@@ -16,6 +16,7 @@ import signal
 import subprocess
 import sys
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore._util.installation import list_own_packages
@@ -23,7 +24,6 @@ from fedcore._util.installation import list_own_packages
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, MutableMapping, Sequence
     from multiprocessing.process import BaseProcess
-    from pathlib import Path
 
     from fedcore._util.files.guarded_path import GuardedPath
 
@@ -32,12 +32,22 @@ PRELOAD = "FEDCORE_PRELOAD"
 """Environment variable with the modules that the fork server imports, separated by spaces."""
 ANALYSES = "built-in analyses"
 """Stands for their modules among the `shareable_libraries`."""
+GPU_DEVICES = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
+"""Devices of NVIDIA, AMD and WSL."""
 _THREAD_VARIABLES = (
     "OMP_NUM_THREADS",
     "OPENBLAS_NUM_THREADS",
     "MKL_NUM_THREADS",
     "NUMEXPR_NUM_THREADS",
 )
+
+
+def has_gpu() -> bool:
+    """Return whether this machine has a GPU, without querying it.
+
+    A fork cannot use a GPU that its parent has queried, and importing PyTorch may query it.
+    """
+    return any(Path(device).exists() for device in GPU_DEVICES)
 
 
 def thread_count(environment: Mapping[str, str]) -> str:
