@@ -130,6 +130,7 @@ def ask_a_hub(run_dir):
     return " ".join(remark.sentence for remark in HubJobHandle(job.path, Transcript()).explain())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", [kind for kind in CaveatKind if kind not in ON_SPEED])
 @pytest.mark.parametrize("at_sites", [False, pytest.param(True, marks=pytest.mark.studies)])
 def test_every_kind_reaches_every_reader_or_is_withheld_by_its_rule(kind, at_sites, tmp_path):

@@ -53,6 +53,7 @@ def peak_bytes(files, values, count):
         tracemalloc.stop()
 
 
+@pytest.mark.integration
 def test_its_memory_grows_neither_with_the_model_nor_with_many_updates(files):
     assert peak_bytes(files, 2**22, count=5) < 1.05 * peak_bytes(files, 2**18, count=5)
     assert peak_bytes(files, 2**15, count=512) < 1.05 * peak_bytes(files, 2**15, count=128)

@@ -331,10 +331,9 @@ def test_helm_waits_for_the_verdict_on_a_job_and_not_for_its_end(place, namespac
     )
     job = Job(place.cluster, namespace, "charted")
 
-    def fails(setting):
-        """Helm does not give up on an object that has failed before its timeout."""
-        with pytest.raises(ClusterError, match="deadline exceeded"):
-            place.cluster.helm(*release, "--timeout=2s", f"--set={setting}")
+    def fails(setting, error="status: Failed", seconds=HANG_SECONDS):
+        with pytest.raises(ClusterError, match=error):
+            place.cluster.helm(*release, f"--timeout={seconds}s", f"--set={setting}")
 
     def is_stalled(reason):
         job.wait(reason, lambda _: job.condition("Stalled")[:2] == ("True", reason))
@@ -345,7 +344,7 @@ def test_helm_waits_for_the_verdict_on_a_job_and_not_for_its_end(place, namespac
             await nodes.end((namespace, "charted"))
             await asyncio.to_thread(job.wait_end)
 
-    fails("profile=unknown")  # before any operator has seen it
+    fails("profile=unknown", "deadline exceeded", seconds=2)  # before any operator has seen it
     with place.operator("charted") as operator:
         operator.wait_ready()
         is_stalled("JobForbidden")

@@ -12,7 +12,7 @@ from tests.operator.histories import play
     "seeds",
     [
         pytest.param(range(16), id="sample"),
-        pytest.param(range(16, 80), id="more", marks=pytest.mark.long),
+        pytest.param(range(16, 80), id="more", marks=pytest.mark.integration),
         *(
             pytest.param(range(first, 2000, 10), id=f"from {first}", marks=pytest.mark.long)
             for first in range(80, 90)

@@ -73,6 +73,7 @@ def caveats_of(run_dir):
     return " ".join(describe_caveats(read_summary(run_dir)))
 
 
+@pytest.mark.integration
 def test_each_run_shows_the_total_at_its_own_delta(run, capsys):
     sampled = {"simulation.clients": 8, "simulation.clientsPerRound": 2}
     weeks = [

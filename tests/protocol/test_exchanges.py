@@ -22,6 +22,7 @@ def test_a_job_exchanges_what_is_stored(job):
     files.check(job)
 
 
+@pytest.mark.integration
 def test_another_weight_of_partial_work_is_recorded_only_with_a_new_version(tmp_path, monkeypatch):
     file = Path(shutil.copy(files.FILE, tmp_path))
     monkeypatch.setattr(files, "JOBS", ["balanced"])

@@ -54,6 +54,7 @@ class Converging:
         return Trained({"shared": np.full(1, 3.0), "own": np.eye(4)[self.index]}, self.samples())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("options", "large_weight"),
     [

@@ -23,7 +23,7 @@ from tests.reference.task import TRAITS
 QUICK_RUN = range(8)
 SHORT_RUN = range(200)
 LONG_RUN = range(10_000)
-"""The seeds of ``make test`` and the shards."""
+"""The seeds of ``make test``, and those that the long tests play singly and in batches."""
 
 _STRATEGIES = {
     "fedcore.strategy:FedAvg": [],

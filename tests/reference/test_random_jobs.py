@@ -41,18 +41,14 @@ def test_job_that_reveals_a_former_bug_equals_the_reference(scenario):
     check(scenario)
 
 
-@pytest.mark.parametrize("seed", long_except(range(12), [0]))
+@pytest.mark.integration
+@pytest.mark.parametrize("seed", long_except(range(200), [0]))
 def test_masked_and_compressed_job_equals_the_reference(seed):
     check(draw(seed, _MASKED_AND_COMPRESSED))
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("seed", range(12, 200))
-def test_many_masked_and_compressed_jobs_equal_the_reference(seed):
-    check(draw(seed, _MASKED_AND_COMPRESSED))
-
-
-def check_balanced(seed):
+@pytest.mark.parametrize("seed", long_except(range(200), [1, 2]))
+def test_balanced_job_equals_the_reference(seed):
     """Every other job has masks, and two in three have compression and clipping."""
     options = {"workload.policy": "balanced"}
     if seed % 2:
@@ -63,17 +59,6 @@ def check_balanced(seed):
     for number in range(1, scenario.spec["rounds"] + 1):
         scenario.faults.slow.setdefault((0, number), 3.0)
     check(scenario)
-
-
-@pytest.mark.parametrize("seed", long_except(range(12), [1, 2]))
-def test_balanced_job_equals_the_reference(seed):
-    check_balanced(seed)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("seed", range(12, 200))
-def test_many_balanced_jobs_equal_the_reference(seed):
-    check_balanced(seed)
 
 
 @pytest.mark.parametrize(("mode", "least"), [("off", 0.1), ("required", 0.5)])
@@ -127,7 +112,7 @@ def test_spent_budgets_end_a_simulation_whose_trimmed_mean_lacks_clients():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("first", LONG_RUN[::_BATCH])
+@pytest.mark.parametrize("first", LONG_RUN[len(SHORT_RUN) :: _BATCH])
 def test_many_jobs_equal_the_reference(first):
     for seed in range(first, first + _BATCH):
         check_seed(seed)

@@ -140,6 +140,7 @@ def test_a_column_that_the_script_has_filled_does_not_reveal_its_few_values(run,
     assert (scaler.n_samples_seen_, scaler.mean_, scaler.var_) == (60, 5, 0)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 @pytest.mark.parametrize("blanks", [0, 3, 9, 15, 30, 51, 57])
 @pytest.mark.parametrize("common", [[0], [0, 1]])

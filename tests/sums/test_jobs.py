@@ -311,6 +311,7 @@ def test_a_job_that_trains_names_the_sums_of_its_start_file(run):
     assert not describe_inherited(run(make_two_sums, start_file=first.file, **role))
 
 
+@pytest.mark.integration
 def test_a_job_may_make_only_so_many_sums(run):
     record = run(lambda _: [fedcore.sum_across_sites(f"sum-{number}", 1) for number in range(33)])
     assert "a job may make at most 32 sums" in record.message

@@ -28,6 +28,7 @@ def _without_earlier_metrics():
     gc.collect()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("height", "is_right"), [(30, True), (8, False)])
 def test_the_hausdorff_distance_is_wrong_for_a_wide_image(height, is_right):
     truth = torch.zeros(1, height, 30, dtype=torch.long)

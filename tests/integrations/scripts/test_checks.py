@@ -105,6 +105,7 @@ def run(folder, before, inside):
     )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", REFUSED)
 def test_a_loop_is_refused_with_the_reason(tmp_path, name):
     *script, reason = REFUSED[name]

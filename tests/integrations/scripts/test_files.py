@@ -281,6 +281,7 @@ def test_a_full_disk_while_the_state_is_written_is_named_and_changes_nothing(tmp
     assert task.train({"w": np.zeros(1)}, Work(1, 0, 2)).weights["w"].item() == 4
 
 
+@pytest.mark.integration
 @pytest.mark.fresh_process
 @pytest.mark.parametrize(
     ("width", "share", "optimizes_base", "warns"),

@@ -28,6 +28,7 @@ def run(folder, before="", end="pass"):
     return run_text(folder, _SCRIPT.format(before=before, end=end), rounds=2)
 
 
+@pytest.mark.integration
 def test_the_model_has_plain_names_and_the_agreed_values(tmp_path):
     run(tmp_path / "project", before="model[0] = torch.compile(model[0], backend='eager')")
     [model] = tmp_path.rglob("model.safetensors")
@@ -48,6 +49,7 @@ def test_a_local_model_from_within_an_epoch_is_noticed(tmp_path, after, kind):
     assert kind in workers_by_kind(run(tmp_path / "project", end=end).record.summary)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "save",
     [

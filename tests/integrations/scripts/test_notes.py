@@ -30,6 +30,7 @@ def _notes(tmp_path, monkeypatch):
     monkeypatch.setenv(NOTES_VARIABLE, str(tmp_path / f"worker-0{NOTES_SUFFIX}"))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("index", "share", "is_refused"), [(1, "0.*", True), (1, None, False), (0, "0.*", False)]
 )
@@ -42,6 +43,7 @@ def test_an_evaluator_with_personal_layers_is_refused(tmp_path, index, share, is
         load_script("train.py", tmp_path)(Context(index, 1, 0))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("edited", ["train.py", "config.yaml"])
 def test_a_script_is_not_started_again_after_an_edit(tmp_path, edited):
     (tmp_path / "config.yaml").write_text("rate: 1")

@@ -139,6 +139,7 @@ def case(name, expected=None, *, slow=True, **parts):
     return pytest.param(parts, expected, id=name, marks=[pytest.mark.long] if slow else [])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("parts", "reason"),
     [
@@ -463,6 +464,7 @@ def test_a_loop_puts_no_hook_on_the_modules():
     watcher.release()
 
 
+@pytest.mark.integration
 def test_a_bias_that_a_normalization_cancels_is_not_expected_to_change():
     torch.manual_seed(0)
     model = torch.nn.Sequential(

@@ -258,6 +258,7 @@ def test_a_worker_that_has_lost_its_ledger_does_not_count_from_zero(tmp_path):
     assert [event["round"] for event in events if event["event"] == "update"] == [1]
 
 
+@pytest.mark.integration
 def test_the_ledger_never_decreases_and_notices_damage(tmp_path):
     path = tmp_path / "ledger"
     StepLedger(path).record(PrivacySpent([(1.0, 0.5, 7)], 3.0))

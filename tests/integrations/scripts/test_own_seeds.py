@@ -111,6 +111,7 @@ for epoch in fedcore.epochs(3, model, samples=10, evaluate=evaluate):
 """
 
 
+@pytest.mark.integration
 def test_rows_that_turn_out_to_be_shared_hide_no_divergence(tmp_path):
     spec = {"rounds": 3, "workers.replicas": 2, "workload.epochs": 1}
     spec |= {"task.script.path": "train.py"}

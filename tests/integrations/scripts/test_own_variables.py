@@ -121,6 +121,7 @@ def assert_undisturbed(tmp_path, setup, loop):
         np.testing.assert_array_equal(disturbed.weights[name], array)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("idiom", long_except(_IDIOMS, ["count and tensor of sums"]))
 def test_restarts_change_nothing(tmp_path, idiom):
     setup, top, body = _IDIOMS[idiom]

@@ -85,6 +85,7 @@ def write(setup, each_step, each_epoch):
     return SCRIPT.format(setup=setup, each_step=each_step, each_epoch=each_epoch)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", long_except(_REJOINS, ["by epoch"]))
 def test_a_script_rejoins_with_the_right_epoch_and_rate(tmp_path, kind):
     *parts, options = _REJOINS[kind]
@@ -110,6 +111,7 @@ def test_the_quorum_goes_on_without_such_a_worker(tmp_path):
     assert "its state of round 2 is gone" in json.dumps(record.events)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("keys", "can_rejoin"),
     [

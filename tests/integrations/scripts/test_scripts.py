@@ -110,6 +110,7 @@ def expected_walk():
     return total
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("options", "faults"),
     [

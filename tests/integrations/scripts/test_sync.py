@@ -400,6 +400,7 @@ def test_a_script_that_has_left_is_restarted_to_repeat_its_last_epoch(tmp_path):
         assert worker.train(20) == 21
 
 
+@pytest.mark.integration
 def test_an_error_after_the_script_has_left_is_reported(tmp_path):
     text = LEAVING.format(wrapper="", statement="model['rate'] = 0.1; break")
     with script_threads(SETUP + text, tmp_path):

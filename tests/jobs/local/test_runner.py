@@ -126,5 +126,6 @@ def test_a_worker_tells_the_coordinator_which_code_it_starts_with(tmp_path, monk
         assert (code != f"--code={runner._code}") == bool(edit)
 
 
+@pytest.mark.integration
 def test_the_end_of_a_long_run_takes_little_memory(runner, tmp_path):
     assert measure_growth(tmp_path / "run", lambda _: runner.conclude()) <= BYTES_PER_ROUND

@@ -155,6 +155,7 @@ def test_many_clients_leave_no_traces_of_each(clients, count):
     assert sum(path.stat().st_size for path in done.run_dir.rglob("*") if path.is_file()) < 65_000
 
 
+@pytest.mark.integration
 def test_a_client_keeps_its_state(clients):
     done = clients.run("-q", "--simulate", "--set", "spec.task.parameters.keeps=yes")
     model(done)

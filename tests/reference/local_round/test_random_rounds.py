@@ -16,12 +16,14 @@ from tests.reference.local_round.compare import check
 pytestmark = pytest.mark.fresh_process
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("way", ["task", "script"])
-@pytest.mark.parametrize("seed", long_except(range(40), range(2)))
+@pytest.mark.parametrize("seed", long_except(range(200), range(2)))
 def test_a_job_equals_the_plain_loop_or_is_refused(tmp_path, way, seed):
     check(*draw(way, seed), tmp_path)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("way", ["task", "script"])
 @pytest.mark.parametrize("seed", long_except(range(12), [0]))
 def test_a_site_that_loads_slowly_returns_after_a_late_round(tmp_path, way, seed):
@@ -57,13 +59,6 @@ def test_a_site_that_sits_out_a_round_returns(tmp_path, options):
     number, index = max(sat_out)
     assert (number, index) not in counted
     assert any((later, index) in counted for later in range(number + 1, rounds + 1))
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("way", ["task", "script"])
-@pytest.mark.parametrize("seed", range(40, 200))
-def test_many_jobs_equal_the_plain_loop_or_are_refused(tmp_path, way, seed):
-    check(*draw(way, seed), tmp_path)
 
 
 @pytest.mark.long

@@ -7,6 +7,7 @@ import pytest
 
 from fedcore.protocol.reasons import EndReason
 from fedcore.worker.saved_work.checkpoint import DEFAULT_INTERVAL_SECONDS
+from support.markers import long_except
 from tests.reference.long_rounds.timeline import (
     LOADING_SECONDS,
     ROUNDS,
@@ -22,12 +23,7 @@ SLACK_SECONDS = 15 + STEP_SECONDS
 """It takes three heartbeats to miss a worker, and the model notices a new round a step later."""
 
 
-def seeds(quick, total):
-    more = [pytest.param(seed, marks=pytest.mark.long) for seed in range(quick, total)]
-    return pytest.mark.parametrize("seed", [*range(quick), *more])
-
-
-@seeds(10, 1400)
+@pytest.mark.parametrize("seed", long_except(range(1400), range(3)))
 def test_a_passing_failure_costs_at_most_one_interval_and_no_update(seed):
     history = draw_passing_outages(seed)
     timeline = Timeline(history).run()
@@ -40,7 +36,7 @@ def test_a_passing_failure_costs_at_most_one_interval_and_no_update(seed):
         )
 
 
-@seeds(3, 200)
+@pytest.mark.parametrize("seed", long_except(range(200), [0]))
 def test_a_worker_that_is_gone_is_waited_for_once(seed):
     history, rng = draw(seed)
     outage = Outage(
@@ -51,7 +47,7 @@ def test_a_worker_that_is_gone_is_waited_for_once(seed):
     assert timeline.seconds <= (ROUNDS + 1) * history.round_seconds + 2 * SLACK_SECONDS
 
 
-@seeds(3, 200)
+@pytest.mark.parametrize("seed", long_except(range(200), [0]))
 def test_a_worker_that_keeps_crashing_before_its_checkpoint_delays_by_at_most_two_rounds(seed):
     history, rng = draw(seed)
     worker = rng.randrange(WORKERS)
@@ -62,7 +58,7 @@ def test_a_worker_that_keeps_crashing_before_its_checkpoint_delays_by_at_most_tw
     assert timeline.seconds <= (ROUNDS + 2) * history.round_seconds
 
 
-@seeds(3, 100)
+@pytest.mark.parametrize("seed", long_except(range(100), [0]))
 def test_a_worker_whose_processes_live_shorter_than_a_round_counts_in_all(seed):
     history, rng = draw(seed)
     largest = history.shares.index(1.0)
@@ -71,7 +67,7 @@ def test_a_worker_whose_processes_live_shorter_than_a_round_counts_in_all(seed):
     assert [closed["accepted"] for closed in timeline.events("round_closed")] == [WORKERS] * ROUNDS
 
 
-@seeds(3, 100)
+@pytest.mark.parametrize("seed", long_except(range(100), [0]))
 def test_a_job_without_a_quorum_fails_after_both_the_grace_period_and_the_patience(seed):
     history, rng = draw(seed)
     at = rng.uniform(1.01, 1.04)  # in round 2, before any worker has finished

@@ -127,7 +127,9 @@ def make_scenario(seed, options):
     return Scenario(seed, spec, Faults())
 
 
-def check_random_outages(kind, seed):
+@pytest.mark.parametrize("seed", long_except(range(60), [1]))
+@pytest.mark.parametrize("kind", long_except(KINDS, ["compressed", "masked"]))
+def test_random_outages_give_the_bytes_of_the_undisturbed_job(kind, seed):
     generator = random.Random(f"{kind}:{seed}")
     options = KINDS[kind] | {"workers.replicas": generator.choice([4, 6])}
     if generator.random() < 0.5:
@@ -154,19 +156,6 @@ def check_random_outages(kind, seed):
     assert record.coordinator_restarts > 0
     if not may_miss_round:
         assert_same_tensors(record.model, undisturbed.model, "the final model")
-
-
-@pytest.mark.parametrize("seed", long_except(range(4), [1]))
-@pytest.mark.parametrize("kind", long_except(KINDS, ["compressed", "masked"]))
-def test_random_outages_give_the_bytes_of_the_undisturbed_job(kind, seed):
-    check_random_outages(kind, seed)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("seed", range(4, 60))
-def test_many_random_outages_give_the_bytes_of_the_undisturbed_job(seed):
-    for kind in KINDS:
-        check_random_outages(kind, seed)
 
 
 @pytest.mark.long

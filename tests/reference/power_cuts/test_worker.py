@@ -60,6 +60,7 @@ def check(history):
         assert len(members) == ROUNDS
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", TASKS)
 @pytest.mark.parametrize("seed", long_except(range(60), [0]))
 def test_a_task(kind, seed, tmp_path):

@@ -61,6 +61,7 @@ def job(options, **faults):
     )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("script", "scenario"), REVEALING)
 def test_script_that_reveals_a_former_bug_equals_the_reference(script, scenario):
     check(script, scenario)
@@ -111,14 +112,8 @@ def test_a_straggler_trains_fewer_whole_epochs():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(100))
 def test_balanced_script_equals_the_reference(seed):
-    check(*draw_balanced(seed))
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("seed", range(8, 100))
-def test_many_balanced_scripts_equal_the_reference(seed):
     check(*draw_balanced(seed))
 
 
@@ -157,6 +152,7 @@ def test_a_continued_run_has_the_rates_of_the_longer_schedule(tmp_path, iterable
     assert model["sum"] == pytest.approx([1 + 0.5 + 0.5 + 0.25])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("ending", "epochs", "advice"),
     [
@@ -181,13 +177,6 @@ def test_a_refused_script_fails_the_job_without_a_restart(tmp_path, ending, epoc
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(412))
 def test_kills_within_epochs_change_no_byte(seed):
     check_interrupted(seed)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("first", range(12, 412, 50))
-def test_kills_within_epochs_change_no_byte_of_many_scripts(first):
-    for seed in range(first, first + 50):
-        check_interrupted(seed)

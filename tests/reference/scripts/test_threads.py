@@ -20,6 +20,7 @@ for epoch in fedcore.epochs(1, {"weight": np.zeros(1)}):
 """
 
 
+@pytest.mark.integration
 def test_a_dropped_script_ends_with_the_block_and_not_in_the_garbage_collector(tmp_path):
     """The collector has once waited for a script while NumPy's generator was locked, forever."""
     others = set(threading.enumerate())

@@ -102,6 +102,7 @@ def test_mistakes_are_found_without_any_data(value, problem):
         empty_cohort(codebook(new=value))
 
 
+@pytest.mark.integration
 def test_an_expression_that_passes_without_data_passes_with_it():
     random = Random(0)
     operands = [*VARIABLES, "NA", "TRUE", "2", '"male"', '"2020-01-01"', "c(1, 2)", "(age > 40)"]

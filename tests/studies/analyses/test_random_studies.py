@@ -10,9 +10,10 @@ from fedcore_studies.analyses.curves import SurvivalCurves
 from fedcore_studies.analyses.errors import DataRule, DataRuleError
 from fedcore_studies.analyses.regression.analysis import Regression
 from fedcore_studies.analyses.statistics.analysis import TableOne
+from support.markers import long_except
 from support.random_studies import VARIABLES, RandomStudy
 
-SEEDS = [*range(10), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(10, 300))]
+SEEDS = long_except(range(300), range(2))
 OUTCOMES = {
     "linear": ("days", ["days"]),
     "poisson": ("days", ["days"]),

@@ -70,6 +70,7 @@ def federation(tmp_path):
         yield federation
 
 
+@pytest.mark.integration
 def test_a_job_gives_the_pooled_statistics(federation, fedcore, tmp_path):
     tables = [stays(index, 60 + 20 * index) for index in range(3)]
     for index, table in enumerate(tables):

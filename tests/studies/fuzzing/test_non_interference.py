@@ -17,6 +17,7 @@ _BATCHES = [range(*ends) for ends in pairwise([0, 72, *HISTORIES[1000::1000], le
 _BATCHES += [LATER_HISTORIES[:30], LATER_HISTORIES[30:], SUM_HISTORIES[:30], SUM_HISTORIES[30:]]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", QUICK_POLICY_HISTORIES)
 def test_a_history_that_revealed_a_former_hole_has_no_problem(seed):
     problems, _ = check_seeds([seed])

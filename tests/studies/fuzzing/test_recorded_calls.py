@@ -146,6 +146,7 @@ def find_unrecorded(monkeypatch):
     return made, unrecorded
 
 
+@pytest.mark.integration
 def test_every_call_is_listed():
     files = [file for pattern in _WORKER_CODE for file in REPOSITORY.glob(pattern)]
     source = "".join(file.read_text() for file in files)
@@ -158,6 +159,7 @@ def test_every_call_is_listed():
     assert methods | transfers == CHECKS.keys() | NOT_PLAYED.keys()
 
 
+@pytest.mark.integration
 def test_the_audit_log_has_the_content_of_each_call_before_it_leaves(monkeypatch):
     assert find_unrecorded(monkeypatch) == (CHECKS.keys(), set())
 

@@ -149,6 +149,7 @@ def test_honest_replies_reach_the_organizer(tmp_path, monkeypatch):
     assert (update["train_loss"], evaluation["metrics"]) == (1, {"accuracy": 0.5})
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("children", [200, pytest.param(10_000, marks=pytest.mark.long)])
 def test_hostile_replies_are_checked_or_end_the_worker(tmp_path, monkeypatch, capsys, children):
     marker = tmp_path / "unpickled"

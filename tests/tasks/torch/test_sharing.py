@@ -94,6 +94,7 @@ def test_a_check_reads_only_a_sample(monkeypatch):
     assert 2048 <= sum(tensor.numel() for tensor in read) <= 8192
 
 
+@pytest.mark.integration
 def test_a_task_fails_if_its_training_changes_a_frozen_tensor():
     def forward(module, batch):
         module[0].train()

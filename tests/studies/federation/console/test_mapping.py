@@ -62,6 +62,7 @@ def test_a_mapping_is_tried_before_the_approval(unmapped):
     assert not re.search(r'\bround|epoch|replica|"variables"', text)
 
 
+@pytest.mark.integration
 def test_mending_needs_no_second_approval_and_uses_up_no_refusals(unmapped):
     site = unmapped
     site.approve()
