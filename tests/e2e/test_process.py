@@ -139,7 +139,7 @@ def serve_first_job(place, namespace, name):
     return seconds
 
 
-@pytest.mark.parametrize("pairs", [1, pytest.param(5, marks=[pytest.mark.long, pytest.mark.e2e])])
+@pytest.mark.parametrize("pairs", [1, pytest.param(5, marks=pytest.mark.long)])
 def test_an_api_of_others_that_is_away_does_not_hold_up_the_operator(place, namespace, pairs):
     for pair in range(pairs):
         usual = serve_first_job(place, namespace, f"usual-{pairs}-{pair}")

@@ -1,4 +1,4 @@
-"""List the slices: ``python -m tests.slices``. It needs no packages."""
+"""List the slices, each with its environment: local, cluster, examples or flower."""
 
 import argparse
 import json

@@ -25,6 +25,8 @@ _MARKERS = {
 """What the text of a file has if it has tests for an environment. Files cannot be imported to find
 that out, because they may need another environment's packages."""
 
+_NEVER_LOCAL = re.compile(r"^pytestmark = (.*|\[[^]]*)mark\.(e2e|examples|flower)", re.MULTILINE)
+
 _LARGE_IMAGES = ("team_images", "torch_worker_image")
 """Fixtures whose images take minutes to build."""
 
@@ -50,6 +52,8 @@ def environment_of(markers):
 
 def may_have_tests(text, environment):
     """Return whether the slices of an environment include a file with this text."""
+    if environment == "local" and _NEVER_LOCAL.search(text):
+        return False
     return all(re.search(pattern, text) for pattern in _MARKERS[environment])
 
 
