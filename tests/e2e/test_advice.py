@@ -18,7 +18,7 @@ from tests.e2e.fedjob import Fedjob
 from tests.e2e.jobs import Job, apply_job
 from tests.e2e.process import site
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.long
 
 SPEC = {
     "rounds": 5,

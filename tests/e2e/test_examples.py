@@ -22,7 +22,7 @@ from tests.cluster import modules
 from tests.cluster.errors import ClusterError, Unavailable
 from tests.cluster.places import REPOSITORY
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.long
 
 EXAMPLES = REPOSITORY / "examples"
 JOBS = sorted(EXAMPLES.glob("*.yaml"))

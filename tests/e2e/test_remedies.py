@@ -18,7 +18,7 @@ from tests.e2e.jobs import Job
 from tests.e2e.process import site
 from tests.e2e.test_advice import end, terminate, wait_for_pod
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.long
 
 SPEC = {
     "rounds": 5,

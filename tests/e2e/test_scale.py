@@ -40,7 +40,7 @@ def test_two_hundred_jobs_and_ten_thousand_pods(apiserver, tmp_path, capsys):
     _check(figures, 200)
 
 
-@pytest.mark.integration
+@pytest.mark.long
 def test_a_few_jobs_with_a_restart(apiserver, tmp_path):
     """The same in small, so that the figures can be had when they are wanted."""
     _check(

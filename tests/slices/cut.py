@@ -13,7 +13,8 @@ ROOT = Path(__file__).parents[2]
 DURATIONS = Path(__file__).with_name("durations.json")
 """The seconds that each file adds to its slice on two cores, by environment."""
 
-SLICE_SECONDS = 600
+SLICE_SECONDS = 500
+"""On two fast cores. Slow ones need half as much again."""
 _NEW_FILE_SECONDS = 60
 
 _MARKERS = {
