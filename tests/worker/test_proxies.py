@@ -225,7 +225,7 @@ def test_an_upload_that_nothing_hinders_is_one_request(coordinator, train):
         assert logged(proxy) == [("PUT", "201")] * 2
 
 
-@pytest.mark.long
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("rule", "expected"),
     [

@@ -236,6 +236,15 @@ def test_a_restarted_worker_sends_its_update_without_training(server, start, tmp
     assert sys.modules["toy_task"].TRAINED == [1]
 
 
+def test_a_worker_that_is_stopped_saves_its_training_at_once(server, start, tmp_path):
+    server.add_tasks(server.train(1))
+    run = start(server.url, "Saving", state_dir=tmp_path)
+    server.wait_for(lambda: server.params_of("fedcore.heartbeat"))
+    run.stop()
+    run.end()
+    assert list(tmp_path.rglob("checkpoint.safetensors"))
+
+
 def test_a_state_that_is_no_array_costs_only_the_checkpoint(tmp_path, capsys):
     activity = Activity(2, checkpoint_requests=1)
     with new_process(tmp_path).checkpointing(ORDER, activity):

@@ -96,6 +96,16 @@ class Endless(Toy):
         return Trained(weights, 10)
 
 
+class Saving(Endless):
+    """Offers its state once it is superseded."""
+
+    def train(self, weights, work):
+        work.checkpoints.restore()
+        trained = super().train(weights, work)
+        work.checkpoints.offer(lambda: {"step": np.array(3)})
+        return trained
+
+
 class Unresponsive(Toy):
     """Never asks whether it is superseded."""
 

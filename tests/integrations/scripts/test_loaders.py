@@ -3,6 +3,9 @@
 The random scripts in tests/reference/scripts cover the usual samplers in a job.
 """
 
+import random
+
+import numpy as np
 import pytest
 
 from fedcore.integrations.scripts.script_side.loaders import (
@@ -11,7 +14,8 @@ from fedcore.integrations.scripts.script_side.loaders import (
     unwrap_loaders,
 )
 
-data = pytest.importorskip("torch.utils.data")
+torch = pytest.importorskip("torch")
+data = torch.utils.data
 
 
 class Stream(data.IterableDataset):
@@ -75,3 +79,24 @@ class Prefetcher:
 def test_a_wrapped_loader_is_found_and_none_is_skipped():
     loader = data.DataLoader(range(10), 4)
     assert unwrap_loaders([None, Prefetcher(loader)]) == [loader]
+
+
+@pytest.mark.parametrize(
+    ("seed", "draw"),
+    [
+        pytest.param(random.seed, random.random, id="Python"),
+        pytest.param(np.random.seed, np.random.rand, id="NumPy"),
+        pytest.param(torch.manual_seed, lambda: torch.rand(()).item(), id="PyTorch"),
+    ],
+)
+def test_counting_random_batches_leaves_the_global_generator_alone(seed, draw):
+    class RandomBatches(list):
+        def __iter__(self):
+            draw()
+            return super().__iter__()
+
+    seed(0)
+    expected = draw()
+    seed(0)
+    assert loader_samples(data.DataLoader(range(4), batch_sampler=RandomBatches([[0, 1]]))) == 2
+    assert draw() == expected

@@ -88,7 +88,7 @@ _OUT_OF_REACH = {
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("kind", long_except(_RESTORED, ["Python", "shuffled in place"]))
+@pytest.mark.parametrize("kind", long_except(_RESTORED, ["Python", "state", "shuffled in place"]))
 def test_the_generator_of_a_sampler_or_dataset_is_restored(tmp_path, monkeypatch, kind):
     order, loader = _RESTORED[kind]
     setup = _SAMPLER.format(order=order, loader=loader)

@@ -57,6 +57,12 @@ def test_a_note_cannot_write_to_a_terminal():
     assert api.note == "a \\x1b[2Jb"
 
 
+def test_a_long_note_fits_the_api_servers_limit_in_bytes():
+    api = EventApi(201, "", "")
+    post(api, KubeEvent("Warning", "PodCreateFailed", "病" * 2000))
+    assert api.note == "病" * 333
+
+
 def test_the_oldest_events_are_dropped_while_the_api_server_is_unavailable(capsys):
     api = EventApi(503, "unavailable", "")
     assert not post(

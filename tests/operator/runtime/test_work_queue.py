@@ -84,3 +84,12 @@ def test_a_new_key_ends_the_wait_for_a_later_one():
         assert await getting == B
 
     run(scenario)
+
+
+def test_a_new_key_does_not_hide_one_that_is_stuck():
+    async def scenario(queue):
+        queue.add(A, -30.0)
+        queue.add(B, 60.0)
+        assert queue.longest_wait() >= 30
+
+    run(scenario)
