@@ -43,6 +43,7 @@ def test_on_a_cluster(user, venue):
     tell_story(venue, user(venue))
 
 
+@pytest.mark.long
 def test_phases_on_a_cluster(venue):
     tell_story_of_phases(venue)
 

@@ -18,7 +18,7 @@ from tests.e2e.jobs import Job
 from tests.e2e.pods import Pod, run
 from tests.e2e.test_profiles import object_store
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 MARKER = "marker of row 7"
 # In two parts, because the project's code is no secret, and a traceback quotes it.

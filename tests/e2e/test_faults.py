@@ -57,6 +57,7 @@ def give_more_memory_as_advised(job, fedjob):
     assert updates == [(1, True), (2, True), (3, False), (4, False)]
 
 
+@pytest.mark.long
 def test_each_end_of_a_worker_is_counted_as_what_it_is(
     operator, cluster, namespace, tmp_path, monkeypatch
 ):

@@ -11,7 +11,7 @@ from tests.e2e.chart_check import run_helm_test
 from tests.e2e.conftest import CHART
 from tests.e2e.scraping import monitored
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long]
+pytestmark = pytest.mark.e2e
 WAIT = ("--wait", f"--timeout={HANG_SECONDS}s")
 PREFIX = "profile default in namespace default: "
 DEFAULT_CLASS = "storageclass.kubernetes.io/is-default-class"
@@ -64,6 +64,7 @@ def test_a_job_runs_without_the_workers_image_and_survives_a_deleted_worker(oper
     ]
 
 
+@pytest.mark.long
 def test_an_image_that_the_registry_lacks(operator, local_cluster, tmp_path):
     with registry(tmp_path) as running:
         running.offer(local_cluster)
@@ -77,6 +78,7 @@ def test_an_image_that_the_registry_lacks(operator, local_cluster, tmp_path):
     assert "not found; check the values profiles.default.coordinator.image" in error
 
 
+@pytest.mark.long
 def test_a_cluster_without_a_default_storage_class(operator, local_cluster):
     annotate = ("annotate", "storageclass", "local", "--overwrite")
     local_cluster.kubectl(*annotate, f"{DEFAULT_CLASS}=false")
@@ -89,6 +91,7 @@ def test_a_cluster_without_a_default_storage_class(operator, local_cluster):
     assert "profiles.default.checkpointVolume.storageClass" in error
 
 
+@pytest.mark.long
 def test_a_policy_that_keeps_the_operator_from_the_coordinators(operator, local_cluster):
     policy = {
         "apiVersion": "networking.k8s.io/v1",
@@ -112,6 +115,7 @@ def test_a_policy_that_keeps_the_operator_from_the_coordinators(operator, local_
     assert error.startswith("metrics: port 9464 of the coordinator is blocked")
 
 
+@pytest.mark.long
 def test_prometheus_must_scrape_the_job(
     operator, local_cluster, prometheus_image, numpy_worker_image
 ):

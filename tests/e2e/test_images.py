@@ -8,7 +8,7 @@ import pytest
 
 from tests.e2e.pods import Pod, run
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 LOOK = """
 import importlib, json, os, pathlib, sys
@@ -87,7 +87,6 @@ def test_fedcore_starts(image, cluster, namespace):
     assert seen.exit_code == 0, seen.log
 
 
-@pytest.mark.long
 def test_the_worker_has_the_torch_of_its_base_image(torch_worker_image, cluster, namespace):
     # Conda has pip.
     check_contents(

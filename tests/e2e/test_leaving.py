@@ -14,7 +14,7 @@ from tests.e2e.figures import record_figure
 from tests.e2e.history import recorded
 from tests.e2e.jobs import ENDLESS_ROUNDS, apply_slow_job
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 OWNED = "pods,services,networkpolicies,poddisruptionbudgets,persistentvolumeclaims,secrets"
 ENDLESS = {"rounds": ENDLESS_ROUNDS, "workers": {"replicas": 2}}

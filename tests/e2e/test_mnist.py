@@ -84,6 +84,7 @@ def complete(job, began, *, seconds=HANG_SECONDS):
     return float(line[6])
 
 
+@pytest.mark.long
 def test_the_same_file_trains_on_the_cluster_and_here(operator, cluster, namespace, tmp_path):
     began = time.monotonic()
     cluster.kubectl("apply", "-f", EXAMPLES / "numpy.yaml", f"--namespace={namespace}")
@@ -108,6 +109,7 @@ def test_pods_train_with_differential_privacy_and_secure_aggregation(
     job.kubectl("delete", "fj", "private")
 
 
+@pytest.mark.long
 def test_the_model_on_the_claim_is_that_of_a_run_here_to_the_last_byte(
     operator, local_cluster, namespace, coordinator_image, tmp_path
 ):

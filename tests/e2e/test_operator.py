@@ -30,6 +30,7 @@ def test_a_job_is_applied_and_trained(operator, cluster, namespace):
     assert not [name for name in marks.get("annotations", {}) if "kopf" in name]
 
 
+@pytest.mark.long
 def test_a_template_with_a_typo_is_not_accepted_and_can_be_repaired(operator, cluster, namespace):
     template = {"spec": {"containers": [{"name": "worker", "resorces": {}}]}}
     job = apply_job(

@@ -26,7 +26,7 @@ from tests.e2e.figures import record_figure
 from tests.e2e.jobs import Job
 from tests.e2e.pods import Pod, wait_ready
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 SERVE = (
     "mkdir -p /tmp/simple/ours && cp /etc/fedcore/job/*.whl /tmp/simple/ours && exec python "
@@ -95,7 +95,6 @@ def shipped(job):
     ]
 
 
-@pytest.mark.long
 def test_three_commands_bring_the_model_to_the_laptop(
     fedjob, cluster, namespace, numpy_worker_image, tmp_path
 ):
@@ -128,7 +127,6 @@ def test_three_commands_bring_the_model_to_the_laptop(
     eventually(lambda: not shipped(job), "the deletion of the project")
 
 
-@pytest.mark.long
 def test_a_script_runs_from_the_shipped_folder(fedjob, tmp_path):
     folder = tmp_path / "script"
     folder.mkdir()
@@ -292,7 +290,6 @@ def index(cluster, namespace, numpy_worker_image):
         cluster.kubectl("delete", "namespace", INDEX_NAMESPACE, "--wait=false")
 
 
-@pytest.mark.long
 @pytest.mark.studies
 def test_the_yaml_of_a_large_project_with_a_strategy_tables_and_a_package_can_be_applied(
     fedjob, index, cluster, namespace, tmp_path

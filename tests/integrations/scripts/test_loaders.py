@@ -90,13 +90,16 @@ def test_a_wrapped_loader_is_found_and_none_is_skipped():
     ],
 )
 def test_counting_random_batches_leaves_the_global_generator_alone(seed, draw):
-    class RandomBatches(list):
+    class RandomBatches:
+        def __len__(self):
+            return 1
+
         def __iter__(self):
             draw()
-            return super().__iter__()
+            yield [0, 1]
 
     seed(0)
     expected = draw()
     seed(0)
-    assert loader_samples(data.DataLoader(range(4), batch_sampler=RandomBatches([[0, 1]]))) == 2
+    assert loader_samples(data.DataLoader(range(4), batch_sampler=RandomBatches())) == 2
     assert draw() == expected
