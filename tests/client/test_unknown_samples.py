@@ -40,7 +40,7 @@ def run(folder, options):
     return run_job(Scenario(0, spec, Faults()), folder)
 
 
-@pytest.mark.long
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "options",
     [{}, {"security.secureAggregation.mode": "required"}, {"workers.sites": True}, SIMULATED],

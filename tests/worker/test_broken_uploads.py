@@ -134,7 +134,7 @@ def upload(url, ca_file):
     return [outcome, "at the end" if sent == [BODY.nbytes] else "at once"]
 
 
-@pytest.mark.long
+@pytest.mark.integration
 @pytest.mark.parametrize("name", TABLE)
 def test_the_worker_sees_the_documented_outcome(proxied, name):
     with proxied(name) as (coordinator, _, upload):
@@ -145,7 +145,7 @@ def test_the_worker_sees_the_documented_outcome(proxied, name):
         assert all(word in cell for word in words), (words, cell)
 
 
-@pytest.mark.long
+@pytest.mark.integration
 @pytest.mark.parametrize("name", TABLE)
 def test_the_coordinator_sees_the_documented_outcome(proxied, name, monkeypatch):
     def die(connection, body):

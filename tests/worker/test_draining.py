@@ -77,7 +77,7 @@ def test_a_drain_ends_when_the_coordinator_is_stopped_too(server, start):
     assert run.end().reason is ExitReason.LEFT
 
 
-@pytest.mark.long
+@pytest.mark.integration
 @pytest.mark.parametrize("task", ["Endless", "Unresponsive", "Interrupted"])
 def test_a_worker_leaves_when_its_drain_time_is_up(server, spawn, task):
     server.add_tasks(server.train(1))
@@ -88,7 +88,7 @@ def test_a_worker_leaves_when_its_drain_time_is_up(server, spawn, task):
     assert server.params_of("fedcore.leave")
 
 
-@pytest.mark.long
+@pytest.mark.integration
 def test_a_task_with_its_own_handler_is_not_cut_short(server, spawn, tmp_path):
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)

@@ -75,7 +75,7 @@ def files_with_marker(run_dir):
     return [file for file in files if MARKER.encode() in file.read_bytes()]
 
 
-@pytest.mark.long
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "statement",
     [
@@ -94,7 +94,7 @@ def test_the_text_stays_with_the_worker_and_the_coordinator_gets_the_frames(tmp_
     assert files_with_marker(tmp_path / "run") == []
 
 
-@pytest.mark.long
+@pytest.mark.integration
 def test_the_coordinator_gets_the_frames_of_a_script(tmp_path):
     (tmp_path / "train.py").write_text(f"def read():\n    {RAISE}\nread()\n")
     fail(tmp_path, entrypoint="train.py")
@@ -103,7 +103,7 @@ def test_the_coordinator_gets_the_frames_of_a_script(tmp_path):
     assert files_with_marker(tmp_path / "run") == []
 
 
-@pytest.mark.long
+@pytest.mark.integration
 def test_all_output_is_passed_on_and_its_end_is_kept(tmp_path):
     flood = "print('x' * 500_000, flush=True); subprocess.run(['echo', 'from a child'])"
     stdout, _ = fail(tmp_path, in_round=f"{flood}; {RAISE}")
@@ -114,14 +114,14 @@ def test_all_output_is_passed_on_and_its_end_is_kept(tmp_path):
     assert "Traceback" in log
 
 
-@pytest.mark.long
+@pytest.mark.integration
 def test_the_watchdog_keeps_the_log_of_a_worker_that_dies(tmp_path):
     fail(tmp_path, in_round="os.write(2, b'last words'); os.kill(os.getpid(), signal.SIGKILL)")
     assert kept(tmp_path, "logs")["worker-0-1.log"].endswith("last words\n")
     assert kept(tmp_path) == {}
 
 
-@pytest.mark.long
+@pytest.mark.integration
 def test_a_worker_waits_for_a_coordinator_that_starts_later(tmp_path):
     port = free_port()
     worker = start_worker(tmp_path, f"http://localhost:{port}", at_import=RAISE)
@@ -134,7 +134,7 @@ def test_a_worker_waits_for_a_coordinator_that_starts_later(tmp_path):
     assert "RuntimeError" in kept(tmp_path)["worker-0-1.log"]
 
 
-@pytest.mark.long
+@pytest.mark.integration
 @pytest.mark.parametrize("variables", [{}, SEND | {"FEDCORE_COLLUDING": "1"}], ids=str)
 def test_no_log_leaves_by_default_or_from_a_worker_with_demands(tmp_path, variables):
     _, stderr = fail(tmp_path, variables, at_import=RAISE)
@@ -161,7 +161,7 @@ def test_a_site_or_a_worker_with_demands_may_not_send(demand):
     assert not options.model_copy(update=demand).may_send_log
 
 
-@pytest.mark.long
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("spec", "token", "refusal"),
     [

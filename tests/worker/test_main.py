@@ -12,7 +12,7 @@ import pytest
 
 from support.limits import HANG_SECONDS
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.integration
 
 
 def wait_for_exit(process):

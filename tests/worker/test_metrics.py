@@ -11,7 +11,7 @@ from fedcore.worker.metrics import CATALOGUE
 from support.limits import HANG_SECONDS
 from support.scraped import scrape_until
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.integration
 
 
 def start(spawn, task, **more):

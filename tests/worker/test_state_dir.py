@@ -48,7 +48,7 @@ def test_a_folder_that_cannot_be_used_ends_the_worker(server, start, tmp_path):
     assert status.message == f"--state-dir: cannot use {tmp_path / 'file'}: File exists"
 
 
-@pytest.mark.long
+@pytest.mark.integration
 def test_without_the_option_the_folder_is_removed_with_the_process():
     program = (
         "from fedcore.tasks import Context; d = Context(0, 1, 0).state_dir; (d / 'a').touch(); "

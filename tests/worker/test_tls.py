@@ -120,7 +120,7 @@ def break_trust(kind, files):
             files.issue(made=datetime.now(UTC) + 2 * DAY)
 
 
-@pytest.mark.long
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("kind", "message"),
     [

@@ -186,7 +186,7 @@ def test_session_lost_between_upload_and_submit_costs_no_training(server, start)
     run.end()
 
 
-@pytest.mark.long
+@pytest.mark.integration
 def test_session_lost_during_training_is_renewed_by_the_heartbeat(server, start):
     server.add_tasks(server.train(1))
     run = start(server.url, "Endless")
@@ -261,7 +261,7 @@ def test_rejected_update_is_trained_again_on_the_next_order(server, start):
     run.end()
 
 
-@pytest.mark.long
+@pytest.mark.integration
 def test_busy_answer_is_retried_with_the_same_update(server, start):
     server.uploads.append((503, {"result": "busy"}, {"Retry-After": "1"}))
     server.add_tasks(server.train(1))
@@ -415,7 +415,7 @@ def test_stop_task_determines_the_exit_status(server, start, reason, exit_code, 
     assert (status.exit_code, status.reason) == (exit_code, exit_reason)
 
 
-@pytest.mark.long
+@pytest.mark.integration
 def test_unreachable_coordinator_ends_the_worker_with_4(server, start):
     run = start(server.url, unreachable_seconds=0.5)
     server.wait_for(lambda: server.params_of("fedcore.next_task"))

@@ -114,7 +114,7 @@ def test_a_loop_is_refused_with_the_reason(tmp_path, name):
     assert reason in summary["message"]
 
 
-@pytest.mark.long
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ACCEPTED)
 def test_a_loop_is_accepted(tmp_path, name):
     outcome = run(tmp_path, *ACCEPTED[name])

@@ -136,7 +136,7 @@ def run(folder, before="", start="", end="", after="", **job):
 
 
 def case(name, expected=None, *, slow=True, **parts):
-    return pytest.param(parts, expected, id=name, marks=[pytest.mark.long] if slow else [])
+    return pytest.param(parts, expected, id=name, marks=[pytest.mark.integration] if slow else [])
 
 
 @pytest.mark.integration
@@ -198,7 +198,7 @@ def closure():
 """
 
 
-@pytest.mark.long
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("search", "start", "is_refused"),
     [(None, "", True), (None, "optimizer.state.clear()", False), ("strong_wolfe", "", False)],
@@ -210,7 +210,7 @@ def test_lbfgs_needs_a_new_history_or_a_line_search(tmp_path, search, start, is_
     assert ("L-BFGS" in summary["message"]) == is_refused
 
 
-@pytest.mark.long
+@pytest.mark.integration
 @pytest.mark.parametrize(("optimizer", "step"), [(MASTER, 1), (LOOKAHEAD, (1 - 0.5**3) / 2)])
 def test_clearing_the_state_is_the_remedy(tmp_path, optimizer, step):
     outcome = run(tmp_path, optimizer, start="optimizer.state.clear()")
@@ -359,7 +359,9 @@ def test_the_result_has_a_warning_only_if_something_is_wrong(tmp_path, parts, wa
     [
         pytest.param("model.extra = nn.Embedding(8 + site, 1)", id="shapes"),
         pytest.param(
-            "model.add_module(f'extra{site}', nn.Linear(1, 1))", id="names", marks=pytest.mark.long
+            "model.add_module(f'extra{site}', nn.Linear(1, 1))",
+            id="names",
+            marks=pytest.mark.integration,
         ),
     ],
 )
@@ -399,7 +401,7 @@ for epoch in fedcore.epochs(3, dict(vars(estimator)), samples=1):
 """
 
 
-@pytest.mark.long
+@pytest.mark.integration
 def test_an_array_that_the_estimator_replaces_is_refused(tmp_path):
     text = ESTIMATOR.format(intercept="estimator.intercept = estimator.intercept + 1")
     summary = run_text(tmp_path, text, 1).record.summary
@@ -407,7 +409,7 @@ def test_an_array_that_the_estimator_replaces_is_refused(tmp_path):
     assert "replaced the model's intercept" in summary["message"]
 
 
-@pytest.mark.long
+@pytest.mark.integration
 def test_a_constant_array_is_only_a_warning(tmp_path, capsys):
     summary = run_text(tmp_path, ESTIMATOR.format(intercept=""), 1).record.summary
     assert list(workers_by_kind(summary)) == ["unchanged"]
@@ -476,7 +478,7 @@ def test_a_bias_that_a_normalization_cancels_is_not_expected_to_change():
     assert watcher.before_send() == ["0.weight", "1.weight", "2.bias", "2.weight"]
 
 
-@pytest.mark.long
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "job",
     [
@@ -494,7 +496,7 @@ def test_the_result_names_a_replaced_buffer(tmp_path, job):
     assert f"{REPLACED} (mean)" in " ".join(describe_caveats(RunSummary.from_json(summary)))
 
 
-@pytest.mark.long
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore")  # about a single process
 @pytest.mark.parametrize("kind", ["FullyShardedDataParallel", "tensor parallelism"])
 def test_sharding_other_than_fsdp2_is_refused_by_name(kind, request):

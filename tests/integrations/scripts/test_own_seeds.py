@@ -40,7 +40,7 @@ def test_workers_share_their_seed_until_the_loop_begins(tmp_path):
     assert count_different(tmp_path) == [[1, 1, 1], [3, 3, 3]]
 
 
-@pytest.mark.long
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("setup", "within"),
     [
@@ -53,7 +53,7 @@ def test_a_generator_that_the_script_has_seeded_is_left_alone(tmp_path, setup, w
     assert count_different(tmp_path, setup)[1] == within
 
 
-@pytest.mark.long
+@pytest.mark.integration
 @pytest.mark.parametrize("first_rounds", [0, 1], ids=["at once", "continued"])
 def test_a_run_of_an_earlier_format_keeps_a_seed_for_each_worker(
     tmp_path, monkeypatch, first_rounds

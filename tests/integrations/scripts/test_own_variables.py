@@ -141,7 +141,7 @@ def test_batches_that_a_variable_holds_are_no_second_iterator(tmp_path):
     assert_undisturbed(tmp_path, "", write_loop(top, "step(batch[1][0] + bool(pairs))", "pairs"))
 
 
-@pytest.mark.long
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "idiom", ["count and tensor of sums", "large array in place", "list of rates"]
 )

@@ -102,7 +102,7 @@ def test_a_script_that_needs_its_state_stops(tmp_path, kind):
     assert "its state of round 2 is gone" in summary["message"]
 
 
-@pytest.mark.long
+@pytest.mark.integration
 def test_the_quorum_goes_on_without_such_a_worker(tmp_path):
     options = {"workers.replicas": 3, "quorum.percent": 66}
     record = run(tmp_path / "job", write(*_STOPS["plateau"]), options, loses_disk=True)

@@ -176,7 +176,7 @@ def test_the_rest_of_an_epoch_is_undone_with_its_update_and_survives_a_later_res
         assert worker.train(0) == 1000
 
 
-@pytest.mark.long
+@pytest.mark.integration
 @pytest.mark.parametrize("masking", ["off", "required"])
 def test_a_worker_that_dies_in_sync_still_runs_the_rest_of_its_epoch(
     tmp_path, monkeypatch, masking
@@ -256,7 +256,7 @@ while not fedcore.sync(model, counter, samples=10, evaluate=evaluate).is_over:
 EVALUATE = "evaluate = lambda: {'samples': 10, 'loss': model['w'].item()}"
 
 
-@pytest.mark.long
+@pytest.mark.integration
 @pytest.mark.parametrize("loop", EVALUATED)
 def test_an_evaluator_sees_each_global_model(tmp_path, loop):
     options = {"workers.replicas": 2, "workers.evaluators": 1}
