@@ -91,7 +91,7 @@ test: $(VENV)/.dev bytecode ## Run the linter, the import rules and the unmarked
 	@$(MAKE) $(TOGETHER) lint imports unmarked
 
 unmarked: $(VENV)/.dev
-	@$(PYTEST) -m 'not (integration or e2e or $(IN_SLICES))' --numprocesses $(CORES) $(BY_FILE)
+	@$(PYTEST) -m 'not (integration or e2e or $(IN_SLICES))' --numprocesses $(CORES) $(BY_FILE) -o tmp_path_retention_policy=failed
 
 test-integration: $(VENV)/.dev bytecode programs ## Run the tests with real processes, installations and an API server
 	$(PYTEST) -m 'integration and not (e2e or $(IN_SLICES))' --numprocesses $(TEST_PROCESSES) $(BY_FILE)

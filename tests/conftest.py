@@ -38,6 +38,8 @@ collect_ignore = [] if ON_LINUX else ["studies/analyses/test_boosting.py"]
 if find_spec("nnunetv2") is None:
     collect_ignore_glob = ["examples/test_imaging_monai.py", "examples/test_imaging_nnunet*.py"]
 
+NOT_QUICK = {"integration", "e2e", "long", "examples", "flower"}
+
 settings.register_profile("fedcore", deadline=None)  # a busy machine is no error
 settings.load_profile("fedcore")
 
@@ -49,6 +51,20 @@ def pytest_configure():
     for number in (signal.SIGINT, signal.SIGHUP):
         if signal.getsignal(number) is signal.SIG_IGN:
             signal.signal(number, lambda *_: None)
+
+
+@pytest.fixture(autouse=True)
+def _skip_syncs(request):
+    """Spare the quick tests the wait for the disk, which shows only after a power cut.
+
+    tests/reference/power_cuts has a model of that.
+    """
+    is_quick = NOT_QUICK.isdisjoint(marker.name for marker in request.node.iter_markers())
+    with pytest.MonkeyPatch.context() as patch:
+        if is_quick and ON_LINUX:
+            patch.setattr(os, "fsync", os.fstat)
+            patch.setattr(os, "fdatasync", os.fstat)
+        yield
 
 
 def pytest_sessionstart(session):
@@ -72,19 +88,13 @@ def _is_ours(file):
 
 
 SLOW_FILES = (
-    "fuzzing/",
+    "installations/",
+    "stored/",
     "studies/fuzzing/",
-    "faults/test_sites.py",
-    "docs/test_commands.py",
-    "reference/",
-    "operator/test_random_histories.py",
-    "runs/trackers/test_backends.py",
-    "jobs/local/",
-    "jobs/python_api/",
-    "bench/",
-    "dashboards/test_local_run.py",
     "faults/",
-    "examples/",
+    "reference/",
+    "integrations/",
+    "jobs/local/",
 )
 """Parallel runs begin with these, so that no process is left alone with one of them at the end."""
 
@@ -151,7 +161,7 @@ def pytest_terminal_summary(terminalreporter):
     """Print at the very end which tests are close to their time limit, and what was left out."""
     yield
     for report in terminalreporter.stats.get("passed", ()):
-        may_take_long = report.keywords.keys() & {"long", "examples", "flower", "e2e"}
+        may_take_long = report.keywords.keys() & NOT_QUICK - {"integration"}
         if report.duration > HANG_SECONDS / 5 and not may_take_long:
             terminalreporter.write_line(
                 f"make this test cheaper: {report.nodeid} took {report.duration:.0f} s", yellow=True

@@ -167,8 +167,8 @@ def test_a_start_file_in_half_precision_keeps_its_record(run, tmp_path):
 
 
 def test_a_copy_from_a_bucket_has_the_record(run, tmp_path, monkeypatch):
-    store = harness.MemoryStore()
-    monkeypatch.setattr(harness, "MemoryStore", lambda: store)
+    store = harness.new_store()
+    monkeypatch.setattr(harness, "new_store", lambda: store)
     monkeypatch.setattr("fedcore.runs.object_storage.bucket.open_store", lambda *_: store)
     model = run(private() | {"coordinator.checkpoint.url": "s3://bucket/run"}) / "model.safetensors"
     (tmp_path / "copy").mkdir()

@@ -706,6 +706,13 @@ def needs_missing_studies(scenario):
     return "workers.sites" in scenario.spec and locate_extension() is None
 
 
+def new_store():
+    """Return the bucket of a job that has one."""
+    from obstore.store import MemoryStore  # `make devices` runs without that extra
+
+    return MemoryStore()
+
+
 def run_job(scenario, folder: Path) -> Record:
     """Run a job in an empty folder, which has its start file if it needs one."""
     if needs_missing_studies(scenario):
@@ -738,10 +745,8 @@ def run_job(scenario, folder: Path) -> Record:
             patch("fedcore.coordinator.start_or_resume.StrategyProcess", InlineStrategy)
         )
         if "coordinator.checkpoint.url" in scenario.spec:
-            from obstore.store import MemoryStore  # `make devices` runs without that extra
-
             stack.enter_context(
-                patch("fedcore.runs.object_storage.bucket.open_store", return_value=MemoryStore())
+                patch("fedcore.runs.object_storage.bucket.open_store", return_value=new_store())
             )
         stack.enter_context(patch.object(time, "monotonic", loop.time))
         for name in ("fsync", "fdatasync"):

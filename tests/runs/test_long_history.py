@@ -21,6 +21,7 @@ def follow(run_dir):
     deque(LocalJob(run_dir, TerminalMessenger()).events(follow=False), maxlen=0)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("read", [EventTail, follow, read_summary, rebuild_tables, read_history])
 def test_memory_grows_little_with_each_round(tmp_path, read):
     assert measure_growth(tmp_path, read) <= BYTES_PER_ROUND

@@ -13,6 +13,8 @@ from support.events import make_event
 from tests.reference import harness
 from tests.reference.jobs import BASE, Faults, Scenario
 
+pytestmark = pytest.mark.integration
+
 JOB = {
     "rounds": 4,
     "workers.replicas": 4,
@@ -51,7 +53,6 @@ def test_by_default_no_speed_changes_a_byte_of_the_model(tmp_path, monkeypatch, 
     assert even == uneven
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("mode", ["off", "required"])
 def test_waiting_is_shown_and_the_advice_predicts_the_balanced_job(tmp_path, mode):
     masks = {"security.secureAggregation.mode": mode}

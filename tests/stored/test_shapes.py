@@ -42,6 +42,7 @@ def test_a_new_field_of_a_model_is_noticed(monkeypatch):
         assert_recorded(shapes.declared_shapes(with_studies=False))
 
 
+@pytest.mark.integration
 def test_a_new_key_in_a_file_is_noticed(monkeypatch):
     identify = Runtime._with_run_identity
     monkeypatch.setattr(Runtime, "_with_run_identity", lambda *given: identify(*given) | {"new": 1})

@@ -85,7 +85,7 @@ def plain_loop(codes):
 @pytest.fixture
 def run(tmp_path, monkeypatch):
     store = MemoryStore()
-    monkeypatch.setattr(harness, "MemoryStore", lambda: store)
+    monkeypatch.setattr(harness, "new_store", lambda: store)
 
     def run(code, options=None, faults=None, *, rounds=5, strategy=True):
         monkeypatch.setattr(sys.modules[__name__], "CODE", code)

@@ -109,6 +109,7 @@ def test_masks_hide_each_workers_values(run):
     assert not {pack_values([number]) for number in (1, 2, 3)} & set(masked)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("fault", ["worker_crashes", "coordinator_crashes", "lost_replies"])
 @pytest.mark.parametrize("number", long_except(range(75), [2, 7, 13]))
 @BOTH

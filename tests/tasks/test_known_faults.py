@@ -17,7 +17,7 @@ from torchmetrics import segmentation
 from fedcore.tasks import TorchTask
 from tests.integrations.scripts.test_observations import run
 
-pytestmark = pytest.mark.fresh_process
+pytestmark = [pytest.mark.integration, pytest.mark.fresh_process]
 
 METRICS = {"HausdorffDistance": True, "GeneralizedDiceScore": True, "MeanIoU": False}
 """Whether each is faulty."""
@@ -28,7 +28,6 @@ def _without_earlier_metrics():
     gc.collect()
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(("height", "is_right"), [(30, True), (8, False)])
 def test_the_hausdorff_distance_is_wrong_for_a_wide_image(height, is_right):
     truth = torch.zeros(1, height, 30, dtype=torch.long)

@@ -22,7 +22,7 @@ from tests.integrations.scripts.test_observations import run_text
 from tests.reference.jobs import nest
 from tests.reference.scripts.threads import script_threads
 
-pytestmark = pytest.mark.fresh_process
+pytestmark = [pytest.mark.integration, pytest.mark.fresh_process]
 
 SCRIPT = """
 import itertools, json, random, sys, torch, fedcore
@@ -167,7 +167,6 @@ def test_a_restart_changes_no_row_of_loader_processes(tmp_path, monkeypatch, per
     assert restarted.accepted == alone(tmp_path / "alone", monkeypatch, setup)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("loader", long_except(LOADERS, ["shuffled", "stream"]))
 def test_restarts_and_repeated_rounds_change_no_row(tmp_path, monkeypatch, loader):
     assert_same_rows_despite_faults(tmp_path, monkeypatch, f"loader = {LOADERS[loader]}")
@@ -417,7 +416,6 @@ def test_a_stream_stops_within_an_epoch_only_if_its_round_is_over(tmp_path):
         assert reports[-1] == 1 / 3
 
 
-@pytest.mark.integration
 def test_client_level_privacy_publishes_nothing_that_a_script_has_noted(tmp_path):
     loop = LOOP + "        fedcore.log(loss=1.0)\ntorch.save(local, 'model.pt')"
     loop = loop.replace("step(batch)", "step(batch); local = copy.deepcopy(model.state_dict())")
@@ -485,7 +483,6 @@ loader = DataLoader(rows, 1, sampler=DistributedSampler(rows, shuffle=False))
     worker.task.finish(worker.weights)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     "batch", [np.ones(2), {"x": np.ones(2)}, ANY], ids=["array", "dict", "any"]
 )

@@ -7,7 +7,7 @@ from support.markers import long_except
 from tests.integrations.scripts.test_batches import Worker
 from tests.reference.scripts.threads import script_threads
 
-pytestmark = pytest.mark.fresh_process
+pytestmark = [pytest.mark.integration, pytest.mark.fresh_process]
 
 _SCRIPT = """
 import json, pathlib, torch, fedcore
@@ -99,7 +99,6 @@ def _resume(folder, before, after, observed):
     return worker.accepted[2:]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("edit", long_except(_EDITS, ["rate with a schedule", "frozen layer"]))
 def test_an_edit_takes_effect(tmp_path, edit):
     setup, values, observed, expected = _EDITS[edit]
@@ -160,7 +159,6 @@ def test_a_setting_from_another_file_applies_with_the_next_edit(tmp_path):
     assert _run(tmp_path, *setups, _RATE, is_edit=[False, True]).accepted[2:] == [0.5, 0.25]
 
 
-@pytest.mark.integration
 def test_the_counters_of_a_plateau_are_no_settings(tmp_path):
     setup = _FIXED_SGD + _PLATEAU.format(0.5)
     loaded = setup + "; schedulers[0].num_bad_epochs = 1"

@@ -6,7 +6,7 @@ from safetensors import safe_open
 from support.caveats import workers_by_kind
 from tests.integrations.scripts.test_observations import run_text
 
-pytestmark = pytest.mark.fresh_process
+pytestmark = [pytest.mark.integration, pytest.mark.fresh_process]
 
 _SCRIPT = """
 import pathlib, torch, fedcore, safetensors.torch
@@ -28,7 +28,6 @@ def run(folder, before="", end="pass"):
     return run_text(folder, _SCRIPT.format(before=before, end=end), rounds=2)
 
 
-@pytest.mark.integration
 def test_the_model_has_plain_names_and_the_agreed_values(tmp_path):
     run(tmp_path / "project", before="model[0] = torch.compile(model[0], backend='eager')")
     [model] = tmp_path.rglob("model.safetensors")
@@ -49,7 +48,6 @@ def test_a_local_model_from_within_an_epoch_is_noticed(tmp_path, after, kind):
     assert kind in workers_by_kind(run(tmp_path / "project", end=end).record.summary)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     "save",
     [

@@ -29,7 +29,7 @@ from fedcore.integrations.scripts.worker_side import processes
 from fedcore.tasks.errors import TaskRefusedError
 from tests.reference.scripts.threads import run_script
 
-pytestmark = pytest.mark.fresh_process
+pytestmark = [pytest.mark.integration, pytest.mark.fresh_process]
 
 SCRIPT = """
 import copy, pickle, sys, torch, fedcore
@@ -139,7 +139,6 @@ def case(name, expected=None, *, slow=True, **parts):
     return pytest.param(parts, expected, id=name, marks=[pytest.mark.integration] if slow else [])
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("parts", "reason"),
     [
@@ -198,7 +197,6 @@ def closure():
 """
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("search", "start", "is_refused"),
     [(None, "", True), (None, "optimizer.state.clear()", False), ("strong_wolfe", "", False)],
@@ -210,7 +208,6 @@ def test_lbfgs_needs_a_new_history_or_a_line_search(tmp_path, search, start, is_
     assert ("L-BFGS" in summary["message"]) == is_refused
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(("optimizer", "step"), [(MASTER, 1), (LOOKAHEAD, (1 - 0.5**3) / 2)])
 def test_clearing_the_state_is_the_remedy(tmp_path, optimizer, step):
     outcome = run(tmp_path, optimizer, start="optimizer.state.clear()")
@@ -401,7 +398,6 @@ for epoch in fedcore.epochs(3, dict(vars(estimator)), samples=1):
 """
 
 
-@pytest.mark.integration
 def test_an_array_that_the_estimator_replaces_is_refused(tmp_path):
     text = ESTIMATOR.format(intercept="estimator.intercept = estimator.intercept + 1")
     summary = run_text(tmp_path, text, 1).record.summary
@@ -409,7 +405,6 @@ def test_an_array_that_the_estimator_replaces_is_refused(tmp_path):
     assert "replaced the model's intercept" in summary["message"]
 
 
-@pytest.mark.integration
 def test_a_constant_array_is_only_a_warning(tmp_path, capsys):
     summary = run_text(tmp_path, ESTIMATOR.format(intercept=""), 1).record.summary
     assert list(workers_by_kind(summary)) == ["unchanged"]
@@ -466,7 +461,6 @@ def test_a_loop_puts_no_hook_on_the_modules():
     watcher.release()
 
 
-@pytest.mark.integration
 def test_a_bias_that_a_normalization_cancels_is_not_expected_to_change():
     torch.manual_seed(0)
     model = torch.nn.Sequential(
@@ -478,7 +472,6 @@ def test_a_bias_that_a_normalization_cancels_is_not_expected_to_change():
     assert watcher.before_send() == ["0.weight", "1.weight", "2.bias", "2.weight"]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     "job",
     [
@@ -496,7 +489,6 @@ def test_the_result_names_a_replaced_buffer(tmp_path, job):
     assert f"{REPLACED} (mean)" in " ".join(describe_caveats(RunSummary.from_json(summary)))
 
 
-@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore")  # about a single process
 @pytest.mark.parametrize("kind", ["FullyShardedDataParallel", "tensor parallelism"])
 def test_sharding_other_than_fsdp2_is_refused_by_name(kind, request):

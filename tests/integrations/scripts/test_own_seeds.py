@@ -8,7 +8,7 @@ from fedcore.runs.summary import RunSummary
 from tests.reference.jobs import Faults, Scenario
 from tests.reference.scripts.threads import run_script
 
-pytestmark = pytest.mark.fresh_process
+pytestmark = [pytest.mark.integration, pytest.mark.fresh_process]
 
 SCRIPT = """
 import random, numpy as np, torch, fedcore
@@ -40,7 +40,6 @@ def test_workers_share_their_seed_until_the_loop_begins(tmp_path):
     assert count_different(tmp_path) == [[1, 1, 1], [3, 3, 3]]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("setup", "within"),
     [
@@ -53,7 +52,6 @@ def test_a_generator_that_the_script_has_seeded_is_left_alone(tmp_path, setup, w
     assert count_different(tmp_path, setup)[1] == within
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("first_rounds", [0, 1], ids=["at once", "continued"])
 def test_a_run_of_an_earlier_format_keeps_a_seed_for_each_worker(
     tmp_path, monkeypatch, first_rounds
@@ -111,7 +109,6 @@ for epoch in fedcore.epochs(3, model, samples=10, evaluate=evaluate):
 """
 
 
-@pytest.mark.integration
 def test_rows_that_turn_out_to_be_shared_hide_no_divergence(tmp_path):
     spec = {"rounds": 3, "workers.replicas": 2, "workload.epochs": 1}
     spec |= {"task.script.path": "train.py"}

@@ -6,7 +6,7 @@ from fedcore.protocol.caveats import CaveatKind
 from support.caveats import workers_by_kind
 from tests.integrations.scripts.test_observations import run, run_text
 
-pytestmark = pytest.mark.fresh_process
+pytestmark = [pytest.mark.integration, pytest.mark.fresh_process]
 
 SCRIPT = """
 import itertools, torch, fedcore
@@ -105,7 +105,6 @@ def test_a_hugging_face_stream_gives_the_same_rows(tmp_path, data, epoch, faults
     assert_rows_as_alone(tmp_path, data, epoch, faults)
 
 
-@pytest.mark.integration
 def test_a_round_without_a_step_is_reported_even_after_a_restart(tmp_path):
     outcome = run(tmp_path, start="steps = 0 if (site, epoch) == (0, 1) else 3", **RESTART)
     assert workers_by_kind(outcome.record.summary) == {CaveatKind.IDLE_ROUND: ["worker-0"]}
@@ -117,7 +116,6 @@ def test_a_job_in_which_no_round_has_a_step_fails(tmp_path):
     assert summary["message"].startswith("no round has changed the model")
 
 
-@pytest.mark.integration
 def test_steps_at_a_rate_of_zero_are_not_reported(tmp_path):
     outcome = run(tmp_path, start="optimizer.param_groups[0]['lr'] = epoch / 10")
     assert outcome.record.summary["phase"] == "Succeeded"

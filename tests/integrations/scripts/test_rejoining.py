@@ -16,7 +16,7 @@ from tests.reference.jobs import Faults, Scenario
 from tests.reference.scripts.threads import run_script
 from tests.reference.task import process
 
-pytestmark = pytest.mark.fresh_process
+pytestmark = [pytest.mark.integration, pytest.mark.fresh_process]
 
 # The weight is the sum of all learning rates, each times one more than its epoch.
 SCRIPT = """
@@ -85,7 +85,6 @@ def write(setup, each_step, each_epoch):
     return SCRIPT.format(setup=setup, each_step=each_step, each_epoch=each_epoch)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("kind", long_except(_REJOINS, ["by epoch"]))
 def test_a_script_rejoins_with_the_right_epoch_and_rate(tmp_path, kind):
     *parts, options = _REJOINS[kind]
@@ -102,7 +101,6 @@ def test_a_script_that_needs_its_state_stops(tmp_path, kind):
     assert "its state of round 2 is gone" in summary["message"]
 
 
-@pytest.mark.integration
 def test_the_quorum_goes_on_without_such_a_worker(tmp_path):
     options = {"workers.replicas": 3, "quorum.percent": 66}
     record = run(tmp_path / "job", write(*_STOPS["plateau"]), options, loses_disk=True)
@@ -111,7 +109,6 @@ def test_the_quorum_goes_on_without_such_a_worker(tmp_path):
     assert "its state of round 2 is gone" in json.dumps(record.events)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("keys", "can_rejoin"),
     [

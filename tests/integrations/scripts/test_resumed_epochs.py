@@ -17,7 +17,7 @@ from tests.integrations.scripts.test_batches import (
 )
 from tests.reference.scripts.threads import script_threads
 
-pytestmark = pytest.mark.fresh_process
+pytestmark = [pytest.mark.integration, pytest.mark.fresh_process]
 
 _SAMPLER = """
 import numpy as np
@@ -87,7 +87,6 @@ _OUT_OF_REACH = {
 }
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("kind", long_except(_RESTORED, ["Python", "state", "shuffled in place"]))
 def test_the_generator_of_a_sampler_or_dataset_is_restored(tmp_path, monkeypatch, kind):
     order, loader = _RESTORED[kind]
@@ -176,6 +175,5 @@ def test_the_top_of_a_resumed_epoch_is_not_logged_twice(tmp_path):
     assert _resume_and_log(tmp_path, 3, before="fedcore.log(loss=epoch)").loss == 1
 
 
-@pytest.mark.integration
 def test_samples_that_a_resumed_epoch_has_counted_are_its_whole_weight(tmp_path):
     assert _resume_and_log(tmp_path, 3, "", after="fedcore.log(samples=total)").samples == 14

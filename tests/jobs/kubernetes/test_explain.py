@@ -70,7 +70,7 @@ def test_every_advised_command_is_run_by_a_test():
     for path in (ROOT / "tests").rglob("test_*.py"):
         source = path.read_text("utf-8")
         # Only a test with real processes can run a command.
-        if "import advised" not in source or not re.search(r"mark\.(slow|apiserver|e2e)", source):
+        if "import advised" not in source or not re.search(r"mark\.(integration|e2e|long)", source):
             continue
         for node in ast.walk(ast.parse(source)):
             if isinstance(node, ast.Call) and ast.unparse(node.func) == "advised":

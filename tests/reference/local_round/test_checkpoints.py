@@ -19,7 +19,7 @@ from tests.reference.local_round.interrupted import (
     run_worker,
 )
 
-pytestmark = pytest.mark.fresh_process
+pytestmark = [pytest.mark.integration, pytest.mark.fresh_process]
 
 SPEC = {"rounds": 2, "workers.replicas": 1, "workload.epochs": 3, "task.script.path": "train.py"}
 _WHOLE_EPOCHS = """
@@ -45,7 +45,6 @@ torch.manual_seed(torch.distributed.get_rank())
 """
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("way", ["task", "script"])
 @pytest.mark.parametrize("seed", long_except(range(20), [0]))
 def test_a_random_job(tmp_path, way, seed):
@@ -145,7 +144,6 @@ def test_the_code_after_a_sync_runs_before_the_checkpoint(tmp_path):
     assert_same_bytes(tmp_path, text, SPEC | {"workload.epochs": 6, "rounds": 1}, 3)
 
 
-@pytest.mark.integration
 def test_a_script_that_only_calls_sync(tmp_path):
     assert_same_bytes(tmp_path, SCRIPT.format(setup="", loop=_ONLY_SYNC), SPEC, 1)
 
@@ -190,13 +188,11 @@ class _KilledInSecondEpoch(Faults):
             raise Killed
 
 
-@pytest.mark.integration
 def test_the_top_of_an_epoch_sees_the_model_with_which_the_round_began(tmp_path):
     text = SCRIPT.format(setup="", loop=_TEACHER)
     assert_same_bytes(tmp_path, text, SPEC | {"workload.epochs": 1, "rounds": 3}, 1)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("loop", _UNSEEN_STATE.values(), ids=_UNSEEN_STATE)
 def test_a_script_whose_state_is_out_of_sight_is_saved_only_between_epochs(tmp_path, loop):
     text = SCRIPT.format(setup="", loop=loop)

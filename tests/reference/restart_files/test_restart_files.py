@@ -15,6 +15,8 @@ from fedcore.engine.state import Stage
 from tests.reference.jobs import Faults, Scenario, expand
 from tests.reference.restart_files.snapshot import CutJob, list_files, play
 
+pytestmark = pytest.mark.integration
+
 _STATE = "state-*/worker-*/.fedcore"
 READ_BACK = {
     "run/events.jsonl": "task",
@@ -225,7 +227,6 @@ def _marked(value, name):
     return pytest.param(value, marks=marks)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("name", [_marked(name, name) for name in JOBS])
 def test_all_files_are_listed_and_an_intact_copy_gives_the_same_model(cut, name):
     job = cut(name)
@@ -263,7 +264,6 @@ def test_files_that_match_each_other_are_not_taken_from_another_run(cut, name, p
     job.assert_right_or_stopped({file: from_another_run(job, file) for file in job.find(pattern)})
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("damage", [flipped, pytest.param(cut_short, marks=pytest.mark.long)])
 def test_the_summary_says_that_its_events_were_damaged(cut, damage):
     job = cut("task")
@@ -271,7 +271,6 @@ def test_the_summary_says_that_its_events_were_damaged(cut, damage):
     assert played.summary["events_damaged"]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("name", [_marked(name, name) for name in ("task", "script")])
 def test_a_run_gets_its_client_state_back_after_another_has_used_the_folder(cut, name):
     job = cut(name)

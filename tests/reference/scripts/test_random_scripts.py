@@ -144,6 +144,7 @@ def test_only_gradients_that_no_step_has_used_are_kept(last_batches):
     }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("iterable", ["epochs", "itertools.count()", "range(1000)"])
 @pytest.mark.parametrize("scheduler", [_LINEAR, "LambdaLR(optimizer, lambda at: 1 - at / epochs)"])
 def test_a_continued_run_has_the_rates_of_the_longer_schedule(tmp_path, iterable, scheduler):

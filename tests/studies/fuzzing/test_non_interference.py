@@ -11,13 +11,12 @@ from tests.studies.fuzzing.non_interference.checks import check_seeds, find_shal
 from tests.studies.fuzzing.non_interference.jobs import LATER_HISTORIES, SUM_HISTORIES, kind_of
 from tests.support.mutations import is_applicable
 
-pytestmark = pytest.mark.fresh_process
+pytestmark = [pytest.mark.integration, pytest.mark.fresh_process]
 
 _BATCHES = [range(*ends) for ends in pairwise([0, 72, *HISTORIES[1000::1000], len(HISTORIES)])]
 _BATCHES += [LATER_HISTORIES[:30], LATER_HISTORIES[30:], SUM_HISTORIES[:30], SUM_HISTORIES[30:]]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("seed", QUICK_POLICY_HISTORIES)
 def test_a_history_that_revealed_a_former_hole_has_no_problem(seed):
     problems, _ = check_seeds([seed])

@@ -12,7 +12,7 @@ from fedcore.tasks.errors import TaskSetupError  # noqa: E402
 from fedcore.tasks.torch import sharing  # noqa: E402
 from fedcore.tasks.torch.sharing import FrozenTensors, TensorSharing  # noqa: E402
 
-pytestmark = pytest.mark.fresh_process
+pytestmark = [pytest.mark.integration, pytest.mark.fresh_process]
 
 
 def statistics(layer):
@@ -94,7 +94,6 @@ def test_a_check_reads_only_a_sample(monkeypatch):
     assert 2048 <= sum(tensor.numel() for tensor in read) <= 8192
 
 
-@pytest.mark.integration
 def test_a_task_fails_if_its_training_changes_a_frozen_tensor():
     def forward(module, batch):
         module[0].train()

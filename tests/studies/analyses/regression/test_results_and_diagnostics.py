@@ -61,6 +61,7 @@ def recode(column, old, new):
     )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "seed",
     [

@@ -23,6 +23,8 @@ from fedcore_studies.federation.site.verdicts import Finding
 from support.console import fetch
 from tests.studies.federation.console.served import RECEIPT, REQUEST
 
+pytestmark = pytest.mark.integration
+
 MARKUP = "\"'></textarea></title><xss>\u202e\x1b"
 DECLINE = f"{REQUEST}/decline"
 
@@ -54,7 +56,6 @@ def test_a_form_from_another_origin_is_refused_even_with_the_secret(site, origin
     assert not site.decisions.declined
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("host", "statuses"),
     [
@@ -143,7 +144,6 @@ def with_markup(model, refused):
     return model
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("state", ["waiting", "approved", "paused", "declined", "refused", "ended"])
 def test_markup_in_every_field_of_an_offer_and_in_file_names_is_shown_as_text(site, state):
     name, refused, findings = '"><xss>.csv', set(), (Finding(problem=MARKUP, remedy=MARKUP),)

@@ -12,6 +12,8 @@ from tests.studies.federation.console.served import REQUEST, ROWS
 from tests.studies.federation.console.test_study import MODEL, ask, states, terms
 from tests.studies.federation.site.test_consent import TASK
 
+pytestmark = pytest.mark.integration
+
 MAPPING = f"{REQUEST}/mapping"
 CODEBOOK = Codebook(
     variables={
@@ -62,7 +64,6 @@ def test_a_mapping_is_tried_before_the_approval(unmapped):
     assert not re.search(r'\bround|epoch|replica|"variables"', text)
 
 
-@pytest.mark.integration
 def test_mending_needs_no_second_approval_and_uses_up_no_refusals(unmapped):
     site = unmapped
     site.approve()
@@ -107,7 +108,6 @@ def test_a_mapping_reads_only_offered_columns(released):
     assert "“p1” means" not in site.get(MAPPING).text
 
 
-@pytest.mark.integration
 def test_code_gets_the_cohort_without_its_account(released):
     site = released
     files = {"task.py": TASK.encode(), "schema.json": b'["age"]'}

@@ -14,6 +14,8 @@ from fedcore_studies.federation.site.verdicts import Sharing
 from support.console import approve
 from tests.studies.federation.console.served import RECEIPT, REQUEST, ROWS
 
+pytestmark = pytest.mark.integration
+
 
 def test_a_request_says_who_asks_which_columns_what_leaves_and_the_risk(site):
     job = site.ask()
@@ -104,7 +106,6 @@ def test_opening_a_request_starts_its_trial_and_the_page_reloads_only_while_it_h
     assert site.look().state == "approved"
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     "table",
     [
@@ -275,7 +276,6 @@ def test_an_approval_can_be_withdrawn_after_the_end(site):
     assert (site.ask(restarts=1, phase="Running").state, site.started) == ("declined", ["worker-0"])
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("end", "tag", "said"),
     [
@@ -292,7 +292,6 @@ def test_the_history_says_how_a_job_ended(site, end, tag, said):
     assert said in site.get(RECEIPT).text
 
 
-@pytest.mark.integration
 def test_the_status_follows_the_job(site):
     site.ask(phase="Queued")
     assert site.get().text.endswith("Needs your decision")

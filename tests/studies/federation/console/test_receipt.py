@@ -15,6 +15,8 @@ from fedcore_studies.federation.site.policy import Reveal
 from fedcore_studies.federation.site.steward_warnings import describe_withheld
 from tests.studies.federation.console.served import RECEIPT, REQUEST
 
+pytestmark = pytest.mark.integration
+
 
 def rows(site):
     cells = re.findall(r"(?s)<dt>(.*?)</dt><dd>(.*?)</dd>", site.get(RECEIPT).html)

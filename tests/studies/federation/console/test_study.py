@@ -12,6 +12,8 @@ from fedcore_studies.federation.site.withdrawal import WHAT_GOES
 from support.console import approve
 from tests.studies.federation.console.served import CODEBOOK, RECEIPT, REQUEST, ROWS
 
+pytestmark = pytest.mark.integration
+
 MODEL = {"model": "logistic", "formula": "ill ~ age"}
 TRUST = "Nobody here sees a formula before it runs"
 
@@ -156,7 +158,6 @@ def test_the_page_lists_what_was_used_sent_and_refused(site, study):
     assert study in site.get().html
 
 
-@pytest.mark.integration
 def test_the_page_shows_the_epsilon_that_jobs_were_granted(site):
     plan = PrivacyPlan(epsilon=2, delta=1e-6, clip=1, rounds=5, epochs=1)
     site.ask_with_code(terms=terms(privacy={"epsilon": 3}), privacy=plan, settings={})

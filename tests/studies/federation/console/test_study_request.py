@@ -17,6 +17,8 @@ from tests.studies.federation.console import test_mapping
 from tests.studies.federation.console.served import CODEBOOK, ROWS
 from tests.studies.federation.console.test_study import MODEL, ask, terms
 
+pytestmark = pytest.mark.integration
+
 
 def request_study(site, codebook=CODEBOOK, keys=(), **changes):
     """Offer only a study, and return its record."""
