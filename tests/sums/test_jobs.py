@@ -23,6 +23,8 @@ from support.markers import long_except
 from tests.reference.jobs import Faults
 from tests.sums.conftest import MASKED
 
+pytestmark = pytest.mark.integration
+
 BOTH = pytest.mark.parametrize("masks", [{}, MASKED], ids=["plain", "masked"])
 TOTALS = [[6, 30], 0.6 * 36]
 
@@ -109,7 +111,6 @@ def test_masks_hide_each_workers_values(run):
     assert not {pack_values([number]) for number in (1, 2, 3)} & set(masked)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("fault", ["worker_crashes", "coordinator_crashes", "lost_replies"])
 @pytest.mark.parametrize("number", long_except(range(75), [2, 7, 13]))
 @BOTH
@@ -312,7 +313,6 @@ def test_a_job_that_trains_names_the_sums_of_its_start_file(run):
     assert not describe_inherited(run(make_two_sums, start_file=first.file, **role))
 
 
-@pytest.mark.integration
 def test_a_job_may_make_only_so_many_sums(run):
     record = run(lambda _: [fedcore.sum_across_sites(f"sum-{number}", 1) for number in range(33)])
     assert "a job may make at most 32 sums" in record.message

@@ -38,6 +38,8 @@ from support.table_models import (
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario
 
+pytestmark = pytest.mark.integration
+
 CLASSIFIERS = ["regression-logistic", "boosting-binary", "network-binary"]
 
 
@@ -164,7 +166,6 @@ def test_kept_columns_are_copied_as_they_are_written(files, identifiers, tmp_pat
         assert written["probability"].is_null().to_list() == [False, False, True]
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("name", ["regression-logistic", "boosting-binary"])
 def test_new_data_is_mapped_and_its_eligibility_is_stated(files, name, tmp_path, capsys):
     codebook = json.dumps(CODEBOOK | {"include": ["age >= 35", "years < 4.5"]})

@@ -9,6 +9,8 @@ from fedcore_studies.analyses.base.analysis import Analysis, SiteSum
 from fedcore_studies.analyses.errors import DataRule, DataRuleError
 from tests.studies.analyses.golden.files import FOLDER, ProtocolChangedError, check, record
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.mark.parametrize("analysis", sorted(BUILT_IN_ANALYSES))
 def test_matches_its_golden_file(analysis):

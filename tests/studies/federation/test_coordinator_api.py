@@ -38,6 +38,8 @@ from support.waiting import eventually
 from tests.coordinator.conftest import weights
 from tests.reference.harness import release_locks
 
+pytestmark = pytest.mark.integration
+
 HUB = public_text(coordinator_key(KEY))
 PROJECT = {"configMaps": ["part"], "sha256": "0" * 64}
 LATE_TASK = """
@@ -252,7 +254,6 @@ def finish_late(site, folder):
         release_locks(options.state_dir)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("restart", ["never", "from its directory", "from a bucket"])
 def test_a_site_that_was_away_downloads_the_final_model_and_finishes(
     serve, tmp_path, monkeypatch, restart

@@ -27,6 +27,8 @@ from tests.studies.analyses.regression.against_r.cases import SAMPLE, draw_case
 from tests.studies.analyses.regression.against_r.comparison import FIGURES, compare, fit_case
 from tests.studies.analyses.regression.fitting import draft, fit_tables, read_estimates, read_result
 
+pytestmark = pytest.mark.integration
+
 ROWS = draw_case(0).pooled.drop_nulls().with_columns(site=pl.col("id") % 3)
 AT_FIRST = pl.col("site") == 0
 COX = {"model": "cox", "formula": "Surv(days, sick) ~ x + ward"}
@@ -61,7 +63,6 @@ def recode(column, old, new):
     )
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     "seed",
     [

@@ -19,6 +19,8 @@ from support.analyses import analyze, create_sites
 from tests.studies.analyses.regression.against_r.comparison import FIGURES
 from tests.studies.analyses.regression.fitting import fit_tables, read_result
 
+pytestmark = pytest.mark.integration
+
 SPLINE = "sick ~ rcs(log(age), c(3.6, 3.9, 4.1, 4.3)) * arm + site"
 RULES = DatasetRules()
 ROW = pl.int_range(pl.len())

@@ -15,6 +15,8 @@ from support.printed_quartiles import measure_quartiles
 from support.received import run_and_record
 from tests.studies.analyses.statistics.test_table_one import RULES, numbers, printed
 
+pytestmark = pytest.mark.integration
+
 SHARES = list(QUARTILES.values())
 
 

@@ -11,6 +11,8 @@ from fedcore.tasks.errors import TaskRefusedError
 from fedcore_studies.analyses.statistics.analysis import TableOne
 from tests.support.analyses import analyze, create_sites
 
+pytestmark = pytest.mark.integration
+
 RULES = DatasetRules(pooled_thresholds=True)
 CODEBOOK = {
     "variables": {

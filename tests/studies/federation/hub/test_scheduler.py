@@ -28,6 +28,8 @@ from support.local_federation import write_project
 from support.messenger import Transcript
 from support.waiting import eventually
 
+pytestmark = pytest.mark.integration
+
 
 class Hub:
     def __init__(self, federation):
@@ -88,7 +90,6 @@ def test_waiting_jobs_have_no_process_and_survive_a_restart(hub):
     assert hub.poll("ab") == before
 
 
-@pytest.mark.integration
 def test_an_ended_job_is_offered_until_a_site_is_done_and_runs_only_if_resumed(hub, fedcore):
     job = hub.submit("one")
     assert "has not ended" in fedcore("resume", "one", code=2)
@@ -143,7 +144,6 @@ def test_a_damaged_or_deleted_job_does_not_affect_the_others(hub, fedcore):
     assert "is missing or damaged" in fedcore("list")
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("state", "seconds"),
     [("declined", BLOCKED_SECONDS), ("ready", STALLED_SECONDS)],
@@ -163,7 +163,6 @@ def test_a_stuck_job_makes_way_and_gets_another_turn(hub, state, seconds):
     hub.wait_for(one, "Running")
 
 
-@pytest.mark.integration
 def test_a_coordinator_that_cannot_start_fails_its_job(hub, fedcore):
     job = hub.submit("one")
     (job.path / "job.yaml").write_text("damaged")
@@ -172,7 +171,6 @@ def test_a_coordinator_that_cannot_start_fails_its_job(hub, fedcore):
     assert "CoordinatorFailed" in fedcore("watch", code=1)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(("exit_code", "restarts"), [(1, 1), (137, 0)], ids=["full disk", "killed"])
 def test_sites_are_called_back_if_an_end_could_not_be_recorded(hub, exit_code, restarts):
     """``python -m bench soak`` really fills the disk."""

@@ -36,6 +36,8 @@ from support.limits import HANG_SECONDS
 from support.local_federation import write_project
 from support.waiting import eventually
 
+pytestmark = pytest.mark.integration
+
 
 class Hub:
     def __init__(self, federation):
@@ -128,7 +130,6 @@ def test_a_site_can_neither_submit_nor_stop_a_job(hub):
     assert (hub.poll("a"), hub.job.read_request()) == ((offer,), request)
 
 
-@pytest.mark.integration
 def test_keys_change_while_the_hub_runs(hub, federation, fedcore):
     (before,) = hub.poll("b")
     Path("new").mkdir()

@@ -15,6 +15,8 @@ from fedcore.shipping.archive import read_archive
 from fedcore_studies.federation.hub.jobs import list_jobs
 from support.local_federation import write_project
 
+pytestmark = pytest.mark.integration
+
 TASK = {"task.py": "raise SystemExit('only a site may import this')\ntask = None\n"}
 STUDY = ("--set", "spec.study.purpose=Testing", "--set", "spec.study.contact=Study office")
 
@@ -46,7 +48,6 @@ def test_the_sites_get_a_snapshot_with_its_data_files(federation, fedcore):
     assert "has not started" in fedcore("report", code=2)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("spec", "files", "words", "message"),
     [

@@ -25,6 +25,8 @@ from fedcore_studies.federation.site.policy import Reveal
 from fedcore_studies.federation.site.steward_warnings import describe_withheld
 from fedcore_studies.federation.site.worker_policy import WorkerPolicy
 
+pytestmark = pytest.mark.integration
+
 BASE = Offer(
     uid="u",
     name="study",
@@ -136,7 +138,6 @@ def test_a_job_is_tried_and_starts_after_one_approval(site):
     )
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("offer", "dataset", "problem", "remedy"),
     [
@@ -232,7 +233,6 @@ def test_a_site_that_lacks_a_variable_takes_part_in_statistics(site):
     assert site.approve().state == "approved"
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("is_declared", [True, False])
 def test_a_missing_package_is_named_and_not_installed(site, is_declared):
     site.offer(
@@ -256,7 +256,6 @@ def test_a_missing_package_is_named_and_not_installed(site, is_declared):
 # -- code from the hub -----------------------------------------------------------------------------
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(("steps", "outcome"), [(4, "passed"), (1, "failed")])
 def test_a_trial_counts_the_rows_in_the_steps_of_a_round(site, steps, outcome):
     code = f"{TASK}    counts_steps = True\n    batch_size = 5\n"
@@ -279,7 +278,6 @@ def test_code_from_the_hub_is_off_by_default_and_is_not_even_downloaded(site, tm
         site.approve()
 
 
-@pytest.mark.integration
 def test_code_runs_only_with_both_approvals_and_only_as_it_was_approved(site, tmp_path):
     marker, other = tmp_path / "marker", tmp_path / "other marker"
     first = site.offer(with_archive(site, marking_archive(marker)))
@@ -320,7 +318,6 @@ def test_code_runs_only_with_both_approvals_and_only_as_it_was_approved(site, tm
     )
 
 
-@pytest.mark.integration
 def test_a_built_in_analysis_ignores_its_archive(site, tmp_path):
     site.tries_here = False
     site.offer(with_archive(site, marking_archive(tmp_path / "marker"), regression()))
@@ -339,7 +336,6 @@ def tar_with(*names, kind=tarfile.REGTYPE):
     return buffer.getvalue()
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("make", "why"),
     [
@@ -373,7 +369,6 @@ def test_a_hub_cannot_call_installed_code(site, entrypoint):
     assert site.offer(BASE.model_copy(update={"entrypoint": entrypoint})).state == "refused"
 
 
-@pytest.mark.integration
 @pytest.mark.linux
 def test_a_launcher_can_drop_the_environment_and_hide_the_state_directory(site, tmp_path):
     if (
@@ -509,7 +504,6 @@ def offer_with_partner(site, name, key):
     return site.steward.job(name).verdict.new_partners
 
 
-@pytest.mark.integration
 def test_the_keys_of_a_withdrawn_approval_have_to_be_compared_again(site):
     assert offer_with_partner(site, "first", "forged")
     site.approve("first")
@@ -568,7 +562,6 @@ def test_a_withdrawal_after_the_end_is_audited(site):
     assert audited_actions(site.state_dir / "audit.jsonl") == expected
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(8))
 def test_every_action_is_audited_once_despite_restarts_and_an_unwritable_log(site, tmp_path, seed):
     draw, expected, logs, away = random.Random(seed), [], tmp_path / "logs", tmp_path / "away"
@@ -616,7 +609,6 @@ def test_a_person_column_that_is_declared_later_replaces_the_copy(site):
     assert (job.data.frozen.person, job.needs) == ("id", ("approval",))
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     ("formula", "changes", "warning"),
     [
@@ -726,7 +718,6 @@ def test_a_continuation_warns_of_a_missing_partner_and_respects_a_withdrawal_aft
 # -- a dishonest hub -------------------------------------------------------------------------------
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(12))
 def test_whatever_a_hub_offers_only_approved_terms_run_and_no_result_is_lost(site, seed):
     """The reference is the last formula that the steward has approved, and the list of results that

@@ -17,6 +17,8 @@ from fedcore_studies.analyses.cohort.loading import read_frozen_cohort
 from fedcore_studies.federation.site.frozen_data import DataVault, FrozenCopy
 from fedcore_studies.federation.site.policy_datasets import SiteDataset
 
+pytestmark = pytest.mark.integration
+
 REGRESSION = BUILT_IN_ANALYSES["regression"].task
 NAMES = ["id", "age", "dose", "day", "note"]
 FORMAT = 'missingIn: {age: [-9]}\ndecimal: ","\ndates: {day: "%d.%m.%Y"}\ntext: [note]\n'

@@ -9,6 +9,8 @@ from fedcore_studies.federation.site.causes import CauseKind
 from fedcore_studies.federation.site.store.site_store import STORE
 from tests.studies.federation.console.served import ServedSite
 
+pytestmark = pytest.mark.integration
+
 TERMS = {
     "name": "heart",
     "dataset": "stays",

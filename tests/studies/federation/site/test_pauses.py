@@ -28,6 +28,8 @@ from tests.studies.federation.site.test_consent import (
     with_archive,
 )
 
+pytestmark = pytest.mark.integration
+
 OFFER = regression()
 
 
@@ -138,7 +140,6 @@ def test_a_worker_that_fails_pauses_the_job_and_only_a_fixed_sentence_leaves(sit
     assert why.endswith("worker-0.log")
 
 
-@pytest.mark.integration
 def test_a_private_site_stops_retrying_before_its_budget_is_gone(site, tmp_path):
     plan = PrivacyPlan(epsilon=1, delta=1e-6, clip=1, rounds=3, epochs=1)
     site.set_policy(codeReviewers=[REVIEWER])

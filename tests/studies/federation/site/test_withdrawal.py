@@ -18,6 +18,8 @@ from support.waiting import eventually
 from tests.studies.federation.site.test_consent import regression, site  # noqa: F401 - a fixture
 from tests.studies.slurm.federation import HOSPITAL, SlurmFederation
 
+pytestmark = pytest.mark.integration
+
 # ruff: noqa: F811 - tests name that fixture
 
 STEWARD = "Data Steward"
@@ -178,7 +180,6 @@ def federate(tmp_path):
         yield lambda job: stack.enter_context(closing(SlurmFederation(tmp_path / "a", None, *job)))
 
 
-@pytest.mark.integration
 @pytest.mark.linux
 def test_a_crashed_site_keeps_no_row_and_does_not_train_without_its_state(federate):
     federation = federate(withdrawal.SCRIPT_JOB)
@@ -191,7 +192,6 @@ def test_a_crashed_site_keeps_no_row_and_does_not_train_without_its_state(federa
     assert withdrawal.list_answered_rounds(federation) == [1]
 
 
-@pytest.mark.integration
 @pytest.mark.linux
 def test_a_running_site_keeps_no_row_and_does_not_answer_a_round_again(federate):
     federation = federate(withdrawal.PRIVATE_JOB)
