@@ -119,6 +119,7 @@ long-flower: $(FLOWER)/.done bytecode optional
 
 devices: $(VENV)/.torch ## Test tasks and scripts on this machine's GPU, or on a simulated one if it has none
 	$(BIN)/uv pip install --quiet --constraint requirements.lock pytest
+	@$(BIN)/python -c "from fedcore.tasks.torch.devices import accelerators; print('device:', *accelerators()[:1] or ['simulated'])"
 	$(PYTEST) tests/devices
 
 cluster: $(VENV)/.base ## Start a Kubernetes cluster on this machine to try things out; cluster-down removes it

@@ -76,7 +76,7 @@ HOLES = {
 }
 """For each hole: the file, the correct text and its replacement, once or several times."""
 QUICK_HISTORIES = (10, 24, 86, 118, 157, 264, 616, 965, 10_002, 10_019, 10_027)
-"""The histories of `make test`: for each hole, the first that reveals it. If one is no longer
+"""The histories that CI plays: for each hole, the first that reveals it. If one is no longer
 found, search with ``--all``."""
 _FIRST_LEAK = """
 from tests.fuzzing.histories import play_quietly
@@ -273,7 +273,7 @@ for seed in {seeds}:
 def find(name, seeds=None):
     """Return the first leak that is found with this hole, or an empty string.
 
-    By default, only the histories of `make test` are played.
+    By default, only the histories of each run of CI are played.
     """
     if hole := POLICY_HOLES.get(name):
         return run_mutated(

@@ -2,7 +2,7 @@
 back, one at a time.
 
 Each bug goes into a temporary copy of the package, and random jobs run until one of them differs
-from the reference. Store such a job in regressions.py, so that ``make test`` keeps finding the bug.
+from the reference. Store such a job in regressions.py, so that CI keeps finding the bug.
 """
 
 import sys

@@ -220,7 +220,7 @@ def from_another_run(cut, name):
 
 
 def _marked(value, name):
-    """Return a test's parameter that needs a job. ``make test`` runs only that of a task."""
+    """Return a test's parameter that needs a job. Only that of a task is not long."""
     marks = [] if name == "task" else [pytest.mark.long]
     if name == "script":
         marks += [pytest.mark.fresh_process]

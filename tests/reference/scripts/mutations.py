@@ -1,7 +1,7 @@
 """Measure how much the random scripts detect: ``python -m tests.reference.scripts.mutations`` puts
 former bugs back, one at a time.
 
-Each bug goes into a temporary copy of the package, and the scripts of ``make test`` run until one
+Each bug goes into a temporary copy of the package, and the scripts of regressions.py run until one
 of them differs from the reference. Random jobs of tests/reference/local_round follow, which are
 late by steps, or are interrupted within an epoch.
 """

@@ -150,4 +150,4 @@ REVEALING = [
         Faults(first_rounds=2, loading_seconds=3.0),
     ),
 ]
-"""These jobs reveal each bug in mutations.py that shows between epochs. ``make test`` runs them."""
+"""These jobs reveal each bug in mutations.py that shows between epochs. CI runs them."""
