@@ -42,7 +42,7 @@ from tests.e2e.jobs import ENDLESS_ROUNDS, Job, apply_slow_job
 from tests.e2e.nodes import kill_container
 from tests.e2e.runs import CLAIM, read_run
 
-pytestmark = [pytest.mark.studies, pytest.mark.e2e]
+pytestmark = [pytest.mark.studies, pytest.mark.e2e, pytest.mark.long]
 
 SITES = ("hospital", "bank")
 STEWARD = "Data Steward"
@@ -280,7 +280,6 @@ def test_a_study_takes_one_command_for_each_job_and_one_approval_at_each_site(
             assert found["value"].item() == pytest.approx(squares.mean())
 
 
-@pytest.mark.long
 def test_two_organisations_and_the_cluster_train_one_model(cluster, outside):
     sites = [outside.site(name) for name in SITES]
     job = apply_study(cluster, "sepsis", rounds=4, masks="required", percent=100, **outside.ship())
@@ -303,7 +302,6 @@ def test_two_organisations_and_the_cluster_train_one_model(cluster, outside):
     assert job.status().result.rounds == 4
 
 
-@pytest.mark.long
 def test_a_job_that_exceeds_the_terms_of_its_study_ends(cluster, outside):
     site = outside.site("hospital", "strict")
     terms = {"name": "short", "dataset": DEFAULT_DATASET, "sites": list(SITES), "kinds": ["code"]}
@@ -338,7 +336,6 @@ def test_a_site_that_is_suspended_is_out_and_the_others_go_on(cluster, outside):
         cluster.kubectl("delete", "fj/stroke", f"--namespace={STUDY}")
 
 
-@pytest.mark.long
 def test_a_site_that_was_away_at_the_end_gets_model_and_report(cluster, outside):
     site, state = outside.site("hospital", "away"), outside.folder / "away"
     workers = {"replicas": 2, "sites": [{"name": "hospital", "indexes": "0"}]}
@@ -375,7 +372,6 @@ def test_a_site_that_was_away_at_the_end_gets_model_and_report(cluster, outside)
     eventually(lambda: not job.pods(), "the cleanup")
 
 
-@pytest.mark.long
 def test_a_renewed_certificate_is_used_without_a_restart(cluster, outside):
     def serial():
         command = ["openssl", "s_client", "-connect", outside.url.removeprefix("https://")]
@@ -418,7 +414,6 @@ def apply_large(cluster, name, megabytes, replicas, places, **more):
     return apply_slow_job(cluster, STUDY, name, spec)
 
 
-@pytest.mark.long
 def test_large_updates_through_the_gateway(cluster, outside):
     for pair in range(3):
         seconds = {}
@@ -464,7 +459,6 @@ def halted_in_upload(site, audit, number):
             worker.resume()
 
 
-@pytest.mark.long
 def test_whatever_dies_during_an_upload_costs_no_round(cluster, outside):
     with ExitStack() as stack:
 

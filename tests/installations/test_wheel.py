@@ -181,7 +181,7 @@ def check_restarted_script(installation):
     [
         pytest.param(OLDEST, [], id="oldest Python"),
         pytest.param(NEWEST, [], id="newest Python"),
-        pytest.param(OLDEST, floors(["base", "tables"]), id="floors"),
+        pytest.param(OLDEST, floors(["base", "tables"]), id="floors", marks=pytest.mark.long),
     ],
 )
 def test_a_masked_job_and_an_analysis_succeed(version, pins, wheels, tmp_path):
@@ -242,6 +242,7 @@ def test_the_launcher_adds_fedcore_to_old_packages(wheels, tmp_path, monkeypatch
     assert re.search("pyopenssl 24.3.0 requires cryptography<45.*cryptography 5", warning)
 
 
+@pytest.mark.long
 @pytest.mark.studies
 def test_wheels_of_different_builds_are_refused(wheels, tmp_path):
     installation = Installation(tmp_path, wheels, OLDEST, ["report"])
