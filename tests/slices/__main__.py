@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import signal
 import subprocess
 import sys
 
@@ -18,6 +19,7 @@ def main():
     if arguments.numbers:
         print(json.dumps(list(slices)))
     elif arguments.make is None:
+        signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # for `| head`
         for number, one in slices.items():
             print(describe(number, one))
     else:
