@@ -20,9 +20,8 @@ CORES := $(shell cores=$$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN); echo 
 TEST_PROCESSES ?= $(shell echo $$(($(CORES) + 2)))
 BY_FILE := --dist loadfile --no-loadscope-reorder --max-worker-restart 0
 BY_TEST := --dist worksteal --max-worker-restart 0
-IN_SLICES := long or examples or flower
 comma := ,
-OF_SLICE = --environment=$(@:long-%=%) --part=$(PART) $(if $(RECORD),--record) --timeout=3600 $(subst $(comma), ,$(FILES))
+OF_SLICE = --group=$(@:long-%=%) --part=$(PART) $(if $(RECORD),--record) --timeout=3600 $(subst $(comma), ,$(FILES))
 # Some tests call make themselves.
 PYTEST := MAKEFLAGS= $(BIN)/python -m pytest --quiet
 TOGETHER := --no-print-directory --jobs --keep-going
@@ -91,13 +90,14 @@ test: $(VENV)/.dev bytecode ## Run the linter, the import rules and the unmarked
 	@$(MAKE) $(TOGETHER) lint imports unmarked
 
 unmarked: $(VENV)/.dev
-	@$(PYTEST) -m 'not (integration or e2e or $(IN_SLICES))' --numprocesses $(CORES) $(BY_FILE) -o tmp_path_retention_policy=failed
+	@$(PYTEST) --group=unmarked --numprocesses $(CORES) $(BY_FILE) -o tmp_path_retention_policy=failed
 
-test-integration: $(VENV)/.dev bytecode programs ## Run the tests with real processes, installations and an API server
-	$(PYTEST) -m 'integration and not (e2e or $(IN_SLICES))' --numprocesses $(TEST_PROCESSES) $(BY_FILE)
+test-integration: $(VENV)/.dev bytecode optional ## Run the tests with real processes, installations and an API server
+	$(BIN)/python -m tests.cluster build --api-server
+	$(PYTEST) --group=integration --numprocesses $(TEST_PROCESSES) $(BY_FILE)
 
 test-e2e: $(VENV)/.dev bytecode programs ## Run the operator's main paths on a real Kubernetes
-	$(PYTEST) -m 'e2e and not ($(IN_SLICES))'
+	$(PYTEST) --group=e2e
 
 test-long: ## Run one slice of the other tests: SLICE=number or file, or else the one that the number of commits chooses
 	@arguments=$$($(PYTHON) -m tests.slices --make='$(SLICE)') && $(MAKE) --no-print-directory $$arguments

@@ -21,6 +21,7 @@ from hypothesis import settings
 from fedcore._util.process.launcher import importing, limit_threads
 from support.limits import HANG_SECONDS
 from support.programs import ON_LINUX
+from tests.slices.groups import group_of
 
 # Idle threads of numerical libraries spin, on cores that other tests need.
 limit_threads(os.environ)
@@ -38,8 +39,6 @@ collect_ignore = [] if ON_LINUX else ["studies/analyses/test_boosting.py"]
 if find_spec("nnunetv2") is None:
     collect_ignore_glob = ["examples/test_imaging_monai.py", "examples/test_imaging_nnunet*.py"]
 
-NOT_QUICK = {"integration", "e2e", "long", "examples", "flower"}
-
 settings.register_profile("fedcore", deadline=None)  # a busy machine is no error
 settings.load_profile("fedcore")
 
@@ -51,20 +50,6 @@ def pytest_configure():
     for number in (signal.SIGINT, signal.SIGHUP):
         if signal.getsignal(number) is signal.SIG_IGN:
             signal.signal(number, lambda *_: None)
-
-
-@pytest.fixture(autouse=True)
-def _skip_syncs(request):
-    """Spare the quick tests the wait for the disk, which shows only after a power cut.
-
-    tests/reference/power_cuts has a model of that.
-    """
-    is_quick = NOT_QUICK.isdisjoint(marker.name for marker in request.node.iter_markers())
-    with pytest.MonkeyPatch.context() as patch:
-        if is_quick and ON_LINUX:
-            patch.setattr(os, "fsync", os.fstat)
-            patch.setattr(os, "fdatasync", os.fstat)
-        yield
 
 
 def pytest_sessionstart(session):
@@ -161,7 +146,7 @@ def pytest_terminal_summary(terminalreporter):
     """Print at the very end which tests are close to their time limit, and what was left out."""
     yield
     for report in terminalreporter.stats.get("passed", ()):
-        may_take_long = report.keywords.keys() & NOT_QUICK - {"integration"}
+        may_take_long = group_of(report.keywords) not in ("unmarked", "integration")
         if report.duration > HANG_SECONDS / 5 and not may_take_long:
             terminalreporter.write_line(
                 f"make this test cheaper: {report.nodeid} took {report.duration:.0f} s", yellow=True

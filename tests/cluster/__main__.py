@@ -31,7 +31,7 @@ def main() -> int:
     try:
         match arguments.command:
             case "build":
-                return _build()
+                return _build(api_server_only=arguments.api_server)
             case "up":
                 _up(arguments.nodes)
             case "status":
@@ -62,11 +62,11 @@ def _up(nodes: int) -> None:
     print("# To stop it: python -m tests.cluster down")
 
 
-def _build() -> int:
+def _build(*, api_server_only: bool) -> int:
     # Before the tests, so that its progress is seen. Where it cannot be done, they are skipped with
     # the same reason.
     try:
-        if os.environ.get("FEDCORE_E2E_KUBECONFIG"):
+        if api_server_only or os.environ.get("FEDCORE_E2E_KUBECONFIG"):
             prepare_apiserver()
             return 0
         prepare_cluster()
@@ -86,7 +86,9 @@ def _parser() -> argparse.ArgumentParser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     commands = parser.add_subparsers(dest="command", required=True)
-    commands.add_parser("build")
+    commands.add_parser("build").add_argument(
+        "--api-server", action="store_true", help="leave out what only nodes need"
+    )
     commands.add_parser("up").add_argument(
         "--nodes", type=int, default=DEFAULT_NODES, choices=range(1, 10), metavar="1..9"
     )

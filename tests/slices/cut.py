@@ -17,7 +17,7 @@ SLICE_SECONDS = 500
 """On two fast cores. Slow ones need half as much again."""
 _NEW_FILE_SECONDS = 60
 
-_MARKERS = {
+ENVIRONMENTS = {
     "local": [r"mark\.long|long_except"],
     "cluster": [r"mark\.long", r"mark\.e2e"],
     "examples": [r"mark\.examples"],
@@ -41,21 +41,11 @@ class Slice:
     """With ``2/3``, it has every third test of its file, from the second on."""
 
 
-def environment_of(markers):
-    """Return where the slices run a test with these markers, or None if it is in no slice."""
-    for name in ("flower", "examples"):
-        if name in markers:
-            return name
-    if "long" not in markers:
-        return None
-    return "cluster" if "e2e" in markers else "local"
-
-
 def may_have_tests(text, environment):
     """Return whether the slices of an environment include a file with this text."""
     if environment == "local" and _NEVER_LOCAL.search(text):
         return False
-    return all(re.search(pattern, text) for pattern in _MARKERS[environment])
+    return all(re.search(pattern, text) for pattern in ENVIRONMENTS[environment])
 
 
 def cut_slices():
@@ -69,7 +59,7 @@ def cut_slices():
     recorded = json.loads(DURATIONS.read_text("utf-8"))
 
     slices = []
-    for environment in _MARKERS:
+    for environment in ENVIRONMENTS:
         durations = {
             file: recorded.get(environment, {}).get(file, _NEW_FILE_SECONDS)
             for file in files

@@ -1,4 +1,4 @@
-"""Select the tests of a slice among those of its files, and record their durations."""
+"""Select the tests of a command or a slice, and record the durations of their files."""
 
 import json
 from collections import Counter
@@ -6,11 +6,16 @@ from functools import cache
 
 import pytest
 
-from tests.slices.cut import DURATIONS, environment_of, may_have_tests
+from tests.slices.cut import DURATIONS, ENVIRONMENTS, may_have_tests
+from tests.slices.groups import group_of
 
 
 def pytest_addoption(parser):
-    parser.addoption("--environment", help="run only the long tests of this environment")
+    parser.addoption(
+        "--group",
+        choices=["unmarked", "integration", "e2e", *ENVIRONMENTS],
+        help="run only the tests of this command, or the long tests of this environment",
+    )
     parser.addoption("--part", default="1/1", help="with 2/3, run every third of those")
     parser.addoption("--record", action="store_true", help="store how long their files take")
 
@@ -23,13 +28,13 @@ def _is_in_slices(path, environment):
 def pytest_collection_modifyitems(config, items):
     selected = []
     for item in items:
-        environment = environment_of({marker.name for marker in item.iter_markers()})
-        if environment and not _is_in_slices(item.path, environment):
+        group = group_of({marker.name for marker in item.iter_markers()})
+        if group in ENVIRONMENTS and not _is_in_slices(item.path, group):
             raise pytest.UsageError(f"no slice would run {item.nodeid}; mark it in its own file")
-        if environment == config.getoption("environment"):
+        if group == config.getoption("group"):
             selected.append(item)
 
-    if config.getoption("environment"):
+    if config.getoption("group"):
         number, count = _read_part(config)
         items[:] = selected[number - 1 :: count]
 
@@ -37,7 +42,7 @@ def pytest_collection_modifyitems(config, items):
 def pytest_sessionfinish(session):
     # A file's text may name an environment for which it has no test.
     has_no_tests = session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED
-    if has_no_tests and session.config.getoption("environment"):
+    if has_no_tests and session.config.getoption("group") in ENVIRONMENTS:
         session.exitstatus = pytest.ExitCode.OK
 
 
@@ -53,7 +58,7 @@ def pytest_terminal_summary(terminalreporter, config):
     _, parts = _read_part(config)
     processes = config.getoption("numprocesses", None) or 1
     recorded = json.loads(DURATIONS.read_text("utf-8"))
-    files = recorded.setdefault(config.getoption("environment"), {})
+    files = recorded.setdefault(config.getoption("group"), {})
     files |= {file: round(seconds[file] * parts / processes) for file in config.args}
     DURATIONS.write_text(json.dumps(recorded, indent=1, sort_keys=True) + "\n", "utf-8")
 
