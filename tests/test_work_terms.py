@@ -146,7 +146,7 @@ def place(run, code, role="trainer", *, name="", marks=()):
     return pytest.param(run, code, role, id=f"{kind} {name or run.__name__}", marks=marks)
 
 
-_SLOW = [pytest.mark.long]
+_LONG = [pytest.mark.long]
 _AT_A_SITE = [pytest.mark.long, pytest.mark.studies, pytest.mark.linux]
 _SIMULATED = {"simulation.clients": 2}
 _EVALUATOR = {"workers.replicas": 2, "workers.evaluators": 1}
@@ -156,9 +156,9 @@ PLACES = [
     place(partial(in_a_job, changes=_SIMULATED), TASK, name="in a simulation"),
     place(partial(in_a_job, changes=_EVALUATOR), TASK, "evaluator", name="at an evaluator"),
     place(partial(in_a_job, changes=_BASELINES), TASK, "baseline", name="in a baseline"),
-    place(in_a_worker, SCRIPT, marks=_SLOW),
-    place(in_an_export, SCRIPT, marks=[*_SLOW, pytest.mark.linux]),
-    *(place(in_the_trial_of_validate, code, marks=_SLOW) for code in (TASK, SCRIPT)),
+    place(in_a_worker, SCRIPT, marks=_LONG),
+    place(in_an_export, SCRIPT, marks=[*_LONG, pytest.mark.linux]),
+    *(place(in_the_trial_of_validate, code, marks=_LONG) for code in (TASK, SCRIPT)),
     *(
         place(run, code, marks=_AT_A_SITE)
         for run in (in_a_sandbox, behind_a_launcher, in_the_trial_of_a_site)

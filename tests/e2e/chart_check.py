@@ -4,7 +4,6 @@ import subprocess
 from dataclasses import dataclass
 
 from support.limits import HANG_SECONDS
-from support.waiting import eventually
 
 
 @dataclass(frozen=True)
@@ -21,29 +20,14 @@ class Outcome:
         return [line.removeprefix(prefix) for line in lines if line.startswith(prefix)]
 
 
-def run_helm_test(cluster, namespace, *, waits_for_helm=False):
-    """Test the release ``fedcore``.
-
-    Helm 4.1 waits out its timeout after the test's pod has failed. So unless ``waits_for_helm``,
-    Helm is stopped then, and the output is the pod's log.
-    """
-    pod = ("pod/fedcore-check", f"--namespace={namespace}", "--ignore-not-found")
-    cluster.kubectl("delete", *pod)
-
-    def has_pod_failed():
-        return cluster.kubectl("get", *pod, "--output=jsonpath={.status.phase}") == "Failed"
-
+def run_helm_test(cluster, namespace):
+    """Test the release ``fedcore``."""
     command = [cluster.helm_program, "test", "fedcore", f"--namespace={namespace}", "--logs"]
-    with subprocess.Popen(
+    helm = subprocess.run(
         [*command, f"--timeout={HANG_SECONDS}s"],
         env=cluster.environment(),
         stdout=subprocess.PIPE,
         text=True,
-    ) as helm:
-        if not waits_for_helm:
-            eventually(lambda: helm.poll() is not None or has_pod_failed(), "the end of the test")
-            if helm.poll() is None:
-                helm.kill()
-                return Outcome(passed=False, output=cluster.kubectl("logs", *pod[:2]))
-        output, _ = helm.communicate()
-    return Outcome(passed=helm.returncode == 0, output=output)
+        check=False,
+    )
+    return Outcome(passed=helm.returncode == 0, output=helm.stdout)

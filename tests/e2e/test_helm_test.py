@@ -17,10 +17,10 @@ PREFIX = "profile default in namespace default: "
 DEFAULT_CLASS = "storageclass.kubernetes.io/is-default-class"
 
 
-def results_of(operator, level, **options):
+def results_of(operator, level):
     """Return whether ``helm test`` passes, and its results of a level. It must leave nothing."""
     cluster = operator.cluster
-    tested = run_helm_test(cluster, operator.namespace, **options)
+    tested = run_helm_test(cluster, operator.namespace)
     print(tested.output)
     eventually(
         lambda: not cluster.get("fj,pods,pvc", "--namespace=default")["items"], "the clean-up"
@@ -29,8 +29,8 @@ def results_of(operator, level, **options):
     return tested.passed, [line.removeprefix(PREFIX) for line in tested.lines(level)]
 
 
-def error_of_helm_test(operator, **options):
-    passed, (error,) = results_of(operator, "error", **options)
+def error_of_helm_test(operator):
+    passed, (error,) = results_of(operator, "error")
     assert not passed
     return error
 
@@ -72,7 +72,7 @@ def test_an_image_that_the_registry_lacks(operator, local_cluster, tmp_path):
         with with_values(
             operator, f"--set=profiles.default.coordinator.image.repository={repository}"
         ):
-            error = error_of_helm_test(operator, waits_for_helm=True)
+            error = error_of_helm_test(operator)
 
     assert repository in error
     assert "not found; check the values profiles.default.coordinator.image" in error

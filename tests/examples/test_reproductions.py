@@ -18,6 +18,7 @@ from fedcore.spec.loading import load_job
 from fedcore_studies.federation.site.joining import add_dataset
 from support.federation import WarmFederation
 from support.local_federation import STEWARD
+from support.programs import leave_out
 from support.waiting import eventually
 from tests.cluster.places import REPOSITORY
 from tests.docs.pages import Page
@@ -77,7 +78,7 @@ def cohorts():
 def figures_of_r(cohorts, tmp_path_factory):
     program = find_r()
     if program is None:
-        pytest.skip("they need R or micromamba")
+        leave_out("R and micromamba are missing")
     folder = tmp_path_factory.mktemp("pooled")
     for name, rows in cohorts.items():
         rows.to_csv(folder / f"{name}.csv", index=False)

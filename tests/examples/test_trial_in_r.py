@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from support.conda import install_from_conda_forge
+from support.programs import leave_out
 
 pytestmark = [pytest.mark.studies, pytest.mark.examples, pytest.mark.long]
 
@@ -42,7 +43,7 @@ stopifnot(
 def test_the_tutorial_in_r_agrees_with_glm(tmp_path):
     r_home = install_from_conda_forge("reticulate-1.46", ["r-base=4.5", "r-reticulate=1.46"])
     if r_home is None:
-        pytest.skip("needs micromamba")
+        leave_out("micromamba is missing")
     folder = shutil.copytree(Path(__file__).parents[2] / "examples/trial", tmp_path / "trial")
     (folder / "checks.R").write_text(CHECKS)
     environment = os.environ | {"RETICULATE_PYTHON": sys.executable}

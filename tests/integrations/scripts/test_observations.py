@@ -135,8 +135,8 @@ def run(folder, before="", start="", end="", after="", **job):
     return run_text(folder, text, **job)
 
 
-def case(name, expected=None, *, slow=True, **parts):
-    return pytest.param(parts, expected, id=name, marks=[pytest.mark.integration] if slow else [])
+def case(name, expected=None, **parts):
+    return pytest.param(parts, expected, id=name)
 
 
 @pytest.mark.parametrize(
@@ -145,7 +145,7 @@ def case(name, expected=None, *, slow=True, **parts):
         case("class folders", 'differ in "classes"', before=LOADER),
         case("a vocabulary", 'differ in "words"', before="agree = {'words': ['a', site]}"),
         case("swapped regions", 'differ in the order of the keys in "labels"', before=REGIONS),
-        case("master weights", "optimizer.state.clear()", before=MASTER, slow=False),
+        case("master weights", "optimizer.state.clear()", before=MASTER),
         case("Lookahead", "optimizer.state.clear()", before=LOOKAHEAD),
         case(
             "early stopping",
@@ -219,7 +219,7 @@ def test_clearing_the_state_is_the_remedy(tmp_path, optimizer, step):
 @pytest.mark.parametrize(
     ("parts", "warning"),
     [
-        case("torch.save", LEFT_LOCAL, end=SAVE, slow=False),
+        case("torch.save", LEFT_LOCAL, end=SAVE),
         case(
             "pickle",
             LEFT_LOCAL,
@@ -236,7 +236,6 @@ def test_clearing_the_state_is_the_remedy(tmp_path, optimizer, step):
             f"{LEFT_LOCAL} in a file (0.pt, 1.pt)",
             before=SAVE_IN_EVALUATE,
             end=f"if epoch == 2: {SAVE}",
-            slow=False,
         ),
         case(
             "the same in each epoch, beside a final model",
@@ -355,11 +354,7 @@ def test_the_result_has_a_warning_only_if_something_is_wrong(tmp_path, parts, wa
     "before",
     [
         pytest.param("model.extra = nn.Embedding(8 + site, 1)", id="shapes"),
-        pytest.param(
-            "model.add_module(f'extra{site}', nn.Linear(1, 1))",
-            id="names",
-            marks=pytest.mark.integration,
-        ),
+        pytest.param("model.add_module(f'extra{site}', nn.Linear(1, 1))", id="names"),
     ],
 )
 def test_sites_that_build_different_models_are_refused_at_once(tmp_path, before):

@@ -1,6 +1,7 @@
 """A `TorchTask` and a script equal the plain loop. tests/examples has the trainers."""
 
 from dataclasses import replace
+from itertools import product
 from unittest.mock import patch
 
 import pytest
@@ -15,6 +16,8 @@ from tests.reference.local_round.compare import check
 
 pytestmark = pytest.mark.fresh_process
 
+_LATE = [*product(["task"], range(12)), *product(["script"], range(100))]
+
 
 @pytest.mark.integration
 @pytest.mark.parametrize("way", ["task", "script"])
@@ -24,10 +27,9 @@ def test_a_job_equals_the_plain_loop_or_is_refused(tmp_path, way, seed):
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("way", ["task", "script"])
-@pytest.mark.parametrize("seed", long_except(range(12), [0]))
-def test_a_site_that_loads_slowly_returns_after_a_late_round(tmp_path, way, seed):
-    check(*draw_late(way, seed), tmp_path)
+@pytest.mark.parametrize("case", long_except(_LATE, [("task", 0), ("script", 0)]), ids=str)
+def test_a_site_that_loads_slowly_returns_after_a_late_round(tmp_path, case):
+    check(*draw_late(*case), tmp_path)
 
 
 _MASKED = {"security.secureAggregation.mode": "required"}
@@ -59,9 +61,3 @@ def test_a_site_that_sits_out_a_round_returns(tmp_path, options):
     number, index = max(sat_out)
     assert (number, index) not in counted
     assert any((later, index) in counted for later in range(number + 1, rounds + 1))
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("seed", range(12, 100))
-def test_many_sites_that_load_slowly_return(tmp_path, seed):
-    check(*draw_late("script", seed), tmp_path)
