@@ -57,6 +57,18 @@ def test_a_balanced_job_gets_partial_work_when_time_runs_out(tmp_path, monkeypat
     assert 1 < run_with_eviction(tmp_path, monkeypatch, options, 100, is_hurried=True) < 2
 
 
+def test_a_worker_sends_partial_work_before_its_drain_time_is_up(server, start):
+    work = {"epochs": 1.0, "deadline_seconds": 60.0, "fraction": 1.0, "min_fraction": 0.1}
+    server.add_tasks(server.train(1, work=work))
+    run = start(server.url, "Interruptible", drain_seconds=NEVER_SECONDS)
+    server.wait_for(lambda: server.params_of("fedcore.heartbeat"))
+    run.signals.receive(DRAIN_SIGNAL)
+    run.signals.check_time(time.monotonic() + 0.6 * NEVER_SECONDS)
+    assert run.end().reason is ExitReason.LEFT
+    ((*_, report),) = server.params_of("fedcore.submit")
+    assert report["fraction"] == 0.5
+
+
 def test_an_idle_worker_does_not_drain(server, start):
     run = start(server.url, drain_seconds=NEVER_SECONDS)
     server.wait_for(lambda: server.params_of("fedcore.next_task"))

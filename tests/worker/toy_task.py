@@ -96,6 +96,18 @@ class Endless(Toy):
         return Trained(weights, 10)
 
 
+class Interruptible(Toy):
+    """Stays at half of its work until it should stop."""
+
+    partial_work = True
+
+    def train(self, weights, work):
+        work.report(0.5)
+        while not work.should_stop():
+            threading.Event().wait(0.005)
+        return Trained(weights, 10)
+
+
 class Saving(Endless):
     """Offers its state once it is superseded."""
 

@@ -11,7 +11,6 @@ import pytest
 from fedcore.integrations.scripts.pickling import state_file
 from fedcore.integrations.scripts.script_side.variables.bytecode import live_names
 from fedcore.tasks.errors import TaskRefusedError
-from support.markers import long_except
 from tests.integrations.scripts.test_batches import SCRIPT, Worker, run
 from tests.reference.scripts.threads import script_threads
 
@@ -76,6 +75,11 @@ _IDIOMS = {
         "pass",
         "Run.calls += 1; step(batch + Run.calls)",
     ),
+    "attribute of a library's subclass": (
+        "class Rows(torch.utils.data.Dataset): pass\nrows = Rows(); rows.n, rows.x = 0, []",
+        "pass",
+        "rows.n += 1; step(batch + rows.n)",
+    ),
     "object with slots": (
         "class Run:\n    __slots__ = ('calls',)\nrun = Run(); run.calls = 0",
         "pass",
@@ -98,6 +102,11 @@ _IDIOMS = {
     ),
     "list of rates": ("rates = iter(range(99))", "pass", "step(batch + next(rates))"),
     "module of the project": ("import helper", "pass", "step(batch + helper.tick())"),
+    "attribute of a module": (
+        "import helper; helper.n = 0",
+        "pass",
+        "helper.n += 1; step(batch + helper.n)",
+    ),
     "open file and clock": (
         "import io, time",
         "file = io.TextIOWrapper(io.BytesIO()); began = time.monotonic()",
@@ -122,7 +131,7 @@ def assert_undisturbed(tmp_path, setup, loop):
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("idiom", long_except(_IDIOMS, ["count and tensor of sums"]))
+@pytest.mark.parametrize("idiom", _IDIOMS)
 def test_restarts_change_nothing(tmp_path, idiom):
     setup, top, body = _IDIOMS[idiom]
     assert_undisturbed(tmp_path, setup, write_loop(top, body))

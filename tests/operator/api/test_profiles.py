@@ -119,6 +119,11 @@ def test_the_template_wins_over_the_profile():
     }
 
 
+def test_the_template_of_the_coordinator_wins_too():
+    job = make_job({"coordinator.template": {"spec": {"nodeSelector": {"capacity": "spot"}}}})
+    assert dry_run_manifests(job, SETTINGS)[0]["spec"]["nodeSelector"] == {"capacity": "spot"}
+
+
 TEMPLATE = {
     "metadata": {"annotations": {"cost": "research"}},
     "spec": {

@@ -214,6 +214,9 @@ CREDENTIALS = {
     "serviceAccount": pod(serviceAccount="theirs"),
     "imagePullSecrets[0].name": pod(imagePullSecrets=[SECRET]),
     "env[0].valueFrom.secretKeyRef.name": secret_variable("theirs"),
+    "workers.env[0].valueFrom.secretKeyRef.name": {
+        "workers.env": [{"name": "KEY", "valueFrom": {"secretKeyRef": SECRET | {"key": "k"}}}]
+    },
     "containers[0].envFrom[0].secretRef.name": pod(containers=FROM_SECRET),
     "initContainers[0].envFrom[0].secretRef.name": pod(initContainers=FROM_SECRET),
     "ephemeralContainers[0].envFrom[0].secretRef.name": pod(ephemeralContainers=FROM_SECRET),

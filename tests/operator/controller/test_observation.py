@@ -6,6 +6,7 @@ import pytest
 
 from fedcore.spec.times import format_time
 from fedcore_operator.controller.observation import PendingReason, parse_pod, parse_warning
+from fedcore_operator.runtime.cache import JobCache, JobKey
 from support.operator_objects import NOW, UID, ago
 
 
@@ -22,6 +23,13 @@ def raw_pod(role="worker", index="0", attempt="1", uid=UID, status=None, **metad
         },
         "status": status or {},
     }
+
+
+def observe(raw):
+    """Parse what the operator's cache keeps of a pod."""
+    cache, key = JobCache(lambda: 0.0), JobKey("ns", "mnist")
+    cache.store_child(key, {"kind": "Pod", **raw})
+    return parse_pod(*cache.pods(key), UID)
 
 
 def container(state, name="worker", **fields):
@@ -52,7 +60,7 @@ def terminated(code=1, message=""):
     ],
 )
 def test_other_pods_are_ignored(pod):
-    assert parse_pod(pod, UID) is None
+    assert observe(pod) is None
 
 
 def test_a_running_pod():
@@ -61,9 +69,8 @@ def test_a_running_pod():
         "podIP": "10.0.0.7",
         **container({"running": {"startedAt": format_time(ago(9))}}, ready=True),
     }
-    pod = parse_pod(
-        raw_pod(index="3", attempt="2", status=status, annotations={"fedcore.dev/job-input": "{}"}),
-        UID,
+    pod = observe(
+        raw_pod(index="3", attempt="2", status=status, annotations={"fedcore.dev/job-input": "{}"})
     )
     assert (pod.index, pod.attempt, pod.ip, pod.ready, pod.running_since, pod.terminated) == (
         3,
@@ -87,7 +94,7 @@ def test_a_running_pod():
 )
 def test_the_final_phase_may_follow_the_end_of_the_container(phase, expected):
     assert (
-        parse_pod(raw_pod(status={"phase": phase, **container(terminated(0))}), UID).has_final_phase
+        observe(raw_pod(status={"phase": phase, **container(terminated(0))})).has_final_phase
         is expected
     )
 
@@ -98,11 +105,11 @@ def test_a_pod_has_terminated_when_all_of_its_containers_have():
     In between, the pod must not look active, or it would be deleted with its log.
     """
     alone = {"phase": "Running", "containerStatuses": [{"name": "worker", "state": terminated()}]}
-    assert parse_pod(raw_pod(status=alone), UID).terminated
-    assert not parse_pod(
-        raw_pod(status={"phase": "Running", **container(terminated())}), UID
+    assert observe(raw_pod(status=alone)).terminated
+    assert not observe(
+        raw_pod(status={"phase": "Running", **container(terminated())})
     ).terminated, "the sidecar runs"
-    assert not parse_pod(raw_pod(status={"phase": "Pending"}), UID).terminated
+    assert not observe(raw_pod(status={"phase": "Pending"})).terminated
 
 
 def test_a_disrupted_pod():
@@ -113,7 +120,7 @@ def test_a_disrupted_pod():
         "lastTransitionTime": format_time(ago(3)),
     }
     status = {"phase": "Failed", "reason": "Preempting", "message": "m", "conditions": [target]}
-    pod = parse_pod(raw_pod(status=status, deletionTimestamp=format_time(NOW)), UID)
+    pod = observe(raw_pod(status=status, deletionTimestamp=format_time(NOW)))
     assert (pod.terminated, pod.terminated_at, pod.disruption, pod.reason) == (
         True,
         ago(3),
@@ -134,11 +141,10 @@ def test_the_init_container_that_failed():
         {"name": "fetch", "state": terminated(4, "no\nroute")},
         {"name": "c", "state": WAITING},
     ]
-    pod = parse_pod(
+    pod = observe(
         raw_pod(
             status={"phase": "Failed", **container(WAITING), "initContainerStatuses": containers}
-        ),
-        UID,
+        )
     )
     name, exited = pod.init_exit
     assert (pod.terminated, pod.exit, name, exited.code, exited.message, exited.at) == (
@@ -150,9 +156,7 @@ def test_the_init_container_that_failed():
         ago(5),
     )
     assert (
-        parse_pod(
-            raw_pod(status={"initContainerStatuses": [{"name": "done", **DONE}]}), UID
-        ).init_exit
+        observe(raw_pod(status={"initContainerStatuses": [{"name": "done", **DONE}]})).init_exit
         is None
     )
 
@@ -202,7 +206,7 @@ def test_the_init_container_that_failed():
     ],
 )
 def test_pending_reason(status, expected):
-    assert parse_pod(raw_pod(status=status), UID).pending == expected
+    assert observe(raw_pod(status=status)).pending == expected
 
 
 def test_the_last_warning_counts():
@@ -257,8 +261,8 @@ def test_the_last_warning_counts():
     ],
 )
 def test_termination_message(text, reason, message):
-    exited = parse_pod(
-        raw_pod("coordinator", None, status=container(terminated(1, text), "coordinator")), UID
+    exited = observe(
+        raw_pod("coordinator", None, status=container(terminated(1, text), "coordinator"))
     ).exit
     assert (exited.reason, exited.message, exited.code, exited.at, exited.started_at) == (
         reason,
@@ -275,14 +279,14 @@ def test_termination_message(text, reason, message):
     ids=["report", "log"],
 )
 def test_the_end_of_a_workers_log_is_not_read(text, message):
-    assert parse_pod(raw_pod(status=container(terminated(1, text))), UID).exit.message == message
+    assert observe(raw_pod(status=container(terminated(1, text)))).exit.message == message
 
 
 def parse_result(**report):
     status = container(
         terminated(0, json.dumps({"schema": 1, "final": True, **report})), name="coordinator"
     )
-    return parse_pod(raw_pod("coordinator", None, status=status), UID).exit.result
+    return observe(raw_pod("coordinator", None, status=status)).exit.result
 
 
 def test_coordinator_result():

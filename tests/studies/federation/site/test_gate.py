@@ -400,6 +400,13 @@ def test_a_new_field_stays_at_the_site_until_it_is_listed(lead, monkeypatch):
     assert lead.ask(lead.order("train", 2))[0]["oldest"] == 39
 
 
+@pytest.mark.parametrize("masks", [{}, SECURE], ids=["plain", "masked"])
+def test_a_site_says_that_it_has_lost_its_state(lead, masks):
+    lead.welcome |= masks
+    (report,) = lead.ask(lead.order("train", 2, counted=1, has_state=True))
+    assert report["lost_state"]
+
+
 def test_a_limit_that_would_measure_a_masked_update_is_refused(lead):
     lead.welcome |= SECURE | {"encoding": {"max_norm": 0.5}}
     assert lead.ask(lead.order("train", 1), policy=None, state_dir=lead.folder / "other")[0][
