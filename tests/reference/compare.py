@@ -93,15 +93,17 @@ def check(scenario):
             job.evaluators or any(one.evaluates for one in clients)
         ), end
         return record
+    ending = "Diverged" if model.has_diverged(evaluations) else reason
     if (
         (job.private and retrained)
         or len(record.ledger) > len({one.round for one in record.ledger})
-    ) and end["reason"] != reason:
+    ) and end["reason"] != ending:
         assert "privacy budget" in end["message"], end
         if end["phase"] == "Failed":
             return record
     else:
-        assert end["reason"] == reason, end
+        assert end["reason"] == ending, end
+        end = end | {"reason": reason}
     closed = {
         event["round"]: event
         for event in record.events

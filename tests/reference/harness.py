@@ -544,13 +544,11 @@ class Cluster:
             check_same_run(read_job_input(self._options.job).job, run_dir)
             await self._run_once()
             end = read_end(run_dir)
+            first_ends = {"NoImprovement" if faults.stops_early else "Completed", "Diverged"}
             if (
                 end is not None
                 and at_first
-                and (
-                    end.reason == ("NoImprovement" if faults.stops_early else "Completed")
-                    or "needs the metric" in end.message
-                )
+                and (end.reason in first_ends or "needs the metric" in end.message)
             ):
                 at_first = {}
             elif end is None or end.message != _INJECTED:

@@ -397,6 +397,15 @@ def _start_again(best, aside, compared, covered):
     return None, aside
 
 
+def has_diverged(evaluations):
+    """Return whether a model that had a loss at first ends without one at any worker."""
+    return (
+        len({evaluation["version"] for evaluation in evaluations}) > 1
+        and "loss" in evaluations[0]["metrics"]
+        and "loss" in evaluations[-1].get("failed_everywhere", ())
+    )
+
+
 def select_model(job, evaluations):
     """Return the round with the best model, and the end reason and last round of the job.
 
