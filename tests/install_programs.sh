@@ -1,6 +1,6 @@
 #!/bin/sh
 # Install the programs that some tests start beside Python: a Ruby with its XML-RPC client, Prometheus (with promtool),
-# Chromium, bubblewrap, the terminal tmux, OpenSSH, and the proxies of docs/guides/proxies.md.
+# Chromium, bubblewrap, the terminal tmux, OpenSSH, ip and sysctl, and the proxies of docs/guides/proxies.md.
 # Only root can, with apt; otherwise the tests that need them are left out, and the summary says so. With CI set, that is an error.
 set -u
 missing=""
@@ -8,6 +8,8 @@ ruby -e 'require "xmlrpc/client"' 2>/dev/null || missing="ruby"
 command -v promtool >/dev/null || missing="$missing prometheus"
 command -v chromium >/dev/null || missing="$missing chromium fonts-liberation"
 command -v bwrap >/dev/null || missing="$missing bubblewrap"
+[ -x /usr/sbin/ip ] || missing="$missing iproute2"
+[ -x /usr/sbin/sysctl ] || missing="$missing procps"
 command -v tmux >/dev/null || missing="$missing tmux"
 [ -x /usr/sbin/sshd ] || missing="$missing openssh-server openssh-client"
 [ -x /usr/lib/squid/security_file_certgen ] || missing="$missing squid-openssl"
