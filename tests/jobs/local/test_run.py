@@ -290,9 +290,11 @@ def test_a_fault_that_can_never_happen_is_refused(runs):
 
 @pytest.mark.long
 def test_a_run_ends_with_its_report_whatever_became_of_it(runs):
-    done = runs.run(
-        "--report", "--kill", "worker-1@2", "--set", "spec.workers.maxRestartsPerWorker=0"
-    )
+    kill = ("--kill", "worker-1@2", "--set", "spec.workers.maxRestartsPerWorker=0")
+    process = runs.start("--report", "-v", *kill, *hold(runs.folder, "steps_task:task", 2))
+    runs.wait_for(process, "kill=worker-1")
+    release(runs.folder)
+    done = runs.finish(process)
     assert (done.exit_code, done.summary["reason"]) == (3, "QuorumUnreachable")
     assert [e["reason"] for e in done.events if e["event"] == "run_finished"] == [
         "QuorumUnreachable"
