@@ -59,6 +59,7 @@ def run(scenario):
 def check(scenario):
     """Raise AssertionError if a job differs from the reference, and otherwise return its record."""
     job, (record, start_file) = model.Job(scenario.spec), run(scenario)
+    check_earlier_ends(record.events)
     continued = max(
         (event["seq"] for event in record.events if event["event"] == "run_continued"), default=0
     )
@@ -103,15 +104,14 @@ def check(scenario):
             return record
     else:
         assert end["reason"] == ending, end
-        end = end | {"reason": reason}
     closed = {
         event["round"]: event
         for event in record.events
         if event["event"] == "round_closed" and event["outcome"] != "aborted"
     }
-    assert list(closed) == list(range(1, (rounds if end["reason"] == reason else len(closed)) + 1))
+    assert list(closed) == list(range(1, (rounds if end["reason"] == ending else len(closed)) + 1))
     timing = read_timing(job, record, closed)
-    if end["reason"] in {"TargetReached", "NoImprovement"}:
+    if end["reason"] == ending and reason in {"TargetReached", "NoImprovement"}:
         last = [
             event
             for event in record.events
@@ -159,6 +159,16 @@ def check(scenario):
     if job.baselines:
         check_baselines(job, record, expected, unknown)
     return record
+
+
+def check_earlier_ends(events):
+    """Check the end that a run had before it was continued."""
+    evaluations = []
+    for event in events:
+        if event["event"] == "evaluated":
+            evaluations.append(event)
+        if event["event"] == "run_continued" and event["reason"] in {"Completed", "Diverged"}:
+            assert (event["reason"] == "Diverged") == model.has_diverged(evaluations), event
 
 
 def find_unknown_clients(job, record, expected):

@@ -112,7 +112,7 @@ def test_masks_hide_each_workers_values(run):
 
 
 @pytest.mark.parametrize("fault", ["worker_crashes", "coordinator_crashes", "lost_replies"])
-@pytest.mark.parametrize("number", long_except(range(75), [2, 13, 25]))
+@pytest.mark.parametrize("number", long_except(range(75), [2, 7, 13, 25]))
 @BOTH
 def test_a_kill_at_any_point_changes_nothing(run, monkeypatch, masks, fault, number):
     members = defaultdict(set)
