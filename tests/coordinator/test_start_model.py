@@ -61,6 +61,7 @@ def transfer(tmp_path, sha256, *, first=lambda _port, _certificate: None):
     return copy, asyncio.run(scenario())
 
 
+@pytest.mark.integration
 def test_a_model_is_never_held_in_memory(tmp_path, model):
     model.write_bytes(bytes(range(256)) * 2**18)  # 64 MiB
     sha256 = hash_file(model)

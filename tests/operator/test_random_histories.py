@@ -8,11 +8,11 @@ import pytest
 from tests.operator.histories import play
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "seeds",
     [
-        pytest.param(range(16), id="sample"),
-        pytest.param(range(16, 80), id="more", marks=pytest.mark.integration),
+        pytest.param(range(80), id="sample"),
         *(
             pytest.param(range(first, 2000, 10), id=f"from {first}", marks=pytest.mark.long)
             for first in range(80, 90)

@@ -100,6 +100,7 @@ def test_each_run_shows_the_total_at_its_own_delta(run, capsys):
     assert json.loads(capsys.readouterr().out)["epsilon"] == reference(chain, 1e-3)
 
 
+@pytest.mark.integration
 def test_a_round_that_was_charged_and_lost_counts(run, monkeypatch):
     open_ledger = harness.curator.Curator.__init__
 

@@ -19,6 +19,7 @@ _MASKED_AND_COMPRESSED = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", long_except(SHORT_RUN, QUICK_RUN))
 def test_job_equals_the_reference(seed):
     check_seed(seed)

@@ -58,6 +58,7 @@ def test_each_example_is_recognized(number, tmp_path):
         assert find_format(unpack(number, name, tmp_path) / "run") == number
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["script-finished", "masked-killed"])
 @pytest.mark.parametrize("number", EARLIER)
 def test_the_next_attempt_completes_a_killed_migration(number, name, tmp_path, monkeypatch):

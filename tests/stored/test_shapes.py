@@ -25,12 +25,11 @@ def test_the_stored_models_are_those_of_their_format():
     assert_recorded(shapes.declared_shapes(with_studies=locate_extension() is not None))
 
 
-_MARKS = {"task": [], "script": [pytest.mark.integration, pytest.mark.fresh_process]}
+_MARKS = {"script": pytest.mark.fresh_process}
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=_MARKS.get(name, pytest.mark.integration)) for name in JOBS]
-)
+@pytest.mark.integration
+@pytest.mark.parametrize("name", [pytest.param(name, marks=_MARKS.get(name, ())) for name in JOBS])
 def test_a_job_writes_what_its_format_has(name):
     assert_recorded(shapes.written_shapes(name))
 

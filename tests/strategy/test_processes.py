@@ -137,6 +137,7 @@ def test_a_process_that_dies_is_replaced_once(monkeypatch):
         process.close()
 
 
+@pytest.mark.integration
 def test_a_separate_process_serves_one_coordinator_after_another(tmp_path):
     path = tmp_path / "s"
     with subprocess.Popen(

@@ -60,6 +60,7 @@ def at_site(context, min_count):
     return creating_task(replace(context, sums=sums))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", long_except(range(200), range(3)))
 def test_the_results_are_those_of_the_pooled_rows(run, seed):
     generator = np.random.default_rng(seed)

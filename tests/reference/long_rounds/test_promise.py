@@ -23,6 +23,7 @@ SLACK_SECONDS = 15 + STEP_SECONDS
 """It takes three heartbeats to miss a worker, and the model notices a new round a step later."""
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", long_except(range(1400), range(3)))
 def test_a_passing_failure_costs_at_most_one_interval_and_no_update(seed):
     history = draw_passing_outages(seed)
@@ -47,6 +48,7 @@ def test_a_worker_that_is_gone_is_waited_for_once(seed):
     assert timeline.seconds <= (ROUNDS + 1) * history.round_seconds + 2 * SLACK_SECONDS
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", long_except(range(200), [0]))
 def test_a_worker_that_keeps_crashing_before_its_checkpoint_delays_by_at_most_two_rounds(seed):
     history, rng = draw(seed)
@@ -58,6 +60,7 @@ def test_a_worker_that_keeps_crashing_before_its_checkpoint_delays_by_at_most_tw
     assert timeline.seconds <= (ROUNDS + 2) * history.round_seconds
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", long_except(range(100), [0]))
 def test_a_worker_whose_processes_live_shorter_than_a_round_counts_in_all(seed):
     history, rng = draw(seed)

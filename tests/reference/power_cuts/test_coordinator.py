@@ -127,6 +127,7 @@ def make_scenario(seed, options):
     return Scenario(seed, spec, Faults())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", long_except(range(60), [1]))
 @pytest.mark.parametrize("kind", long_except(KINDS, ["compressed", "masked"]))
 def test_random_outages_give_the_bytes_of_the_undisturbed_job(kind, seed):

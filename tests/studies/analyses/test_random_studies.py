@@ -22,6 +22,7 @@ OUTCOMES = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_count_equals_that_of_pandas(seed, tmp_path):
     study = RandomStudy(seed, tmp_path)

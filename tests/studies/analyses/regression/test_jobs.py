@@ -167,6 +167,7 @@ def test_a_site_that_is_too_small_is_named(run, data, options):
     assert not files
 
 
+@pytest.mark.integration
 def test_diagnostics_pass_the_gate_of_a_site(run):
     asked = {
         "standardErrors": "robust",
@@ -185,6 +186,7 @@ def test_the_reason_of_a_site_that_declines_stays_there(run):
     assert "fewer than" not in str(record.events), "the reason stays at the site"
 
 
+@pytest.mark.integration
 def test_a_decline_during_a_fit_says_what_to_change(run, data):
     # The outlier is mild, until a Poisson model gives it nearly all of its site's weight.
     random = np.random.default_rng(0)

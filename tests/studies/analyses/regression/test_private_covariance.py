@@ -44,6 +44,7 @@ def test_one_fit_gives_the_organizer_the_value_of_a_person(tmp_path):
     assert products.loc["surgical:chol", "rural"] == pytest.approx(TABLE.chol[0])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "parameters",
     [

@@ -145,6 +145,7 @@ def test_a_step_that_overshoots_is_halved(rows):
     )
 
 
+@pytest.mark.integration
 def test_large_offsets_in_a_column_and_outliers_cost_no_accuracy(rows):
     plain, shifted = (
         read(fit(rows, "logistic", f"sick ~ I(x + {shift})")).iloc[1, :2] for shift in (0, 1e7)

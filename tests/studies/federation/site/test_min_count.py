@@ -97,6 +97,7 @@ def test_refusals_cannot_be_used_to_search_for_the_exact_count(lead):
     assert lead.status.cause is PublicCause.FAILURES
 
 
+@pytest.mark.integration
 def test_no_round_of_steps_has_fewer_rows_than_a_site_counts():
     for samples, batch_size, steps in product([1, 9, 10, 12, 23], [1, 4, 32], range(1, 8)):
         counted = batches.fewest_samples_in_steps(samples, batch_size, steps)

@@ -43,6 +43,7 @@ def test_a_job_goes_on_by_itself_once_the_disk_works(site, monkeypatch, writer, 
     assert (study.charges, study.refusals) == (1, 0)
 
 
+@pytest.mark.integration
 def test_continuations_cannot_fill_the_disk_with_results(site, monkeypatch):
     monkeypatch.setattr(job_folder, "MAX_STORED_RESULTS_BYTES", 250_000)
     site.files["results"] = pack_files({"table.csv": bytes(100_000)})

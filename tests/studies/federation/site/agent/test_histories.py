@@ -50,14 +50,11 @@ HOLES = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "seeds",
     [
-        range(4),
-        *(
-            pytest.param(range(first, first + 14), marks=pytest.mark.integration)
-            for first in range(4, 60, 14)
-        ),
+        *(range(first, first + 15) for first in range(0, 60, 15)),
         *(
             pytest.param(range(first, 10_000, 10), marks=pytest.mark.long)
             for first in range(60, 70)
