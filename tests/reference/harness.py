@@ -746,6 +746,8 @@ def run_job(scenario, folder: Path) -> Record:
             stack.enter_context(
                 patch("fedcore.runs.object_storage.bucket.open_store", return_value=new_store())
             )
+        # At each start of a worker, it would take a second to hash all tests, and all of FedCore.
+        stack.enter_context(patch("fedcore.worker.gate.read_code", return_value={}))
         stack.enter_context(patch.object(time, "monotonic", loop.time))
         for name in ("fsync", "fdatasync"):
             stack.enter_context(patch.object(os, name, lambda _descriptor: None, create=True))

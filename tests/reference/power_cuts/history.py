@@ -21,7 +21,6 @@ from fedcore._util.files import sync
 from fedcore.client import lifecycle
 from fedcore.client.transport.errors import HttpStatusError, TransientError
 from fedcore.tasks import Trained
-from fedcore.worker import gate
 from fedcore.worker.saved_work import state_saver
 from tests.reference import harness
 from tests.reference.jobs import Faults, Scenario, expand
@@ -200,7 +199,6 @@ class PowerCutHistory:
         saving = SimpleNamespace(ThreadPoolExecutor=self._create_pool, wait=self._await_saving)
         replacements = [
             (lifecycle, "LARGE_UPDATE_BYTES", 0),
-            (gate, "read_code", lambda *_: {}),  # it would parse the whole harness at each start
             (sync, "os", syncing),
             (state_saver, "futures", saving),
             (harness, "site_policy", lambda _scenario: policy),
