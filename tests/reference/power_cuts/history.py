@@ -17,7 +17,7 @@ from unittest.mock import patch
 
 import numpy as np
 
-from fedcore._util.files import sync
+from fedcore._util.files import slots, sync
 from fedcore.client import lifecycle
 from fedcore.client.transport.errors import HttpStatusError, TransientError
 from fedcore.tasks import Trained
@@ -200,6 +200,7 @@ class PowerCutHistory:
         replacements = [
             (lifecycle, "LARGE_UPDATE_BYTES", 0),
             (sync, "os", syncing),
+            (slots, "os", syncing),
             (state_saver, "futures", saving),
             (harness, "site_policy", lambda _scenario: policy),
             (harness, "WorkerProcess", _WatchedProcess),
