@@ -43,6 +43,8 @@ class RandomStudy:
             sizes[-1] = random.integers(3, 16)
         self.tables = [self._draw_table(site, size) for site, size in enumerate(sizes)]
         self.rules = [self._draw_rules() for _ in sizes]
+        self.empty_last_rows = 0
+        """Of the CSV files. They count as no rows, since spreadsheets add them."""
         self._paths = [
             self._export(table, folder / str(index)) for index, table in enumerate(self.tables)
         ]
@@ -107,7 +109,9 @@ class RandomStudy:
         for position, file in enumerate(files):
             part = table.iloc[position :: len(files)]
             if suffix == "csv":
-                part.to_csv(file, index=False, na_rep=self.choose("", "NA"))
+                text = part.to_csv(index=False, na_rep=self.choose("", "NA"))
+                file.write_text(text)
+                self.empty_last_rows += text.count("\n") - len(text.rstrip(",\n").splitlines())
             else:
                 columns = part.astype(object).where(part.notna(), None).to_dict("list")
                 pl.DataFrame(columns).write_parquet(file)

@@ -40,9 +40,10 @@ class Reference:
 
     def __init__(self, study, columns, subset=""):
         self.study = study
-        self.read = pd.concat(table.assign(site=site) for site, table in enumerate(study.tables))
-        rows = self.read.reset_index().dropna(subset=list(VARIABLES), how="all")
-        self.blank = len(self.read) - len(rows)
+        drawn = pd.concat(table.assign(site=site) for site, table in enumerate(study.tables))
+        rows = drawn.reset_index().dropna(subset=list(VARIABLES), how="all")
+        self.read = len(drawn) - study.empty_last_rows
+        self.blank = self.read - len(rows)
         self.excluded = []
         for rule in study.include:
             kept = rows.dropna(subset=rule.split()[0]).query(rule)
@@ -104,7 +105,7 @@ class Reference:
             withheld += len(rows) - released
             steps.append((f"Not {rule}", show_step(released, len(rows))))
         assert account.flow() == [
-            ("Read", show_step(len(self.read) - withheld, len(self.read))),
+            ("Read", show_step(self.read - withheld, self.read)),
             *steps,
             ("Eligible", str(len(self.eligible))),
             ("Missing values", str(len(self.eligible) - len(self.complete))),
